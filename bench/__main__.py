@@ -75,8 +75,10 @@ def main(arguments: list[str] | None = None) -> int:
     except NoServerError as error:
         print(error, file=sys.stderr)
         return 1
+
     if "machine" in summary:
         summary["machine"] = {**before, **summary["machine"]}  # The command's own, later values take precedence.
+
     print(json.dumps(summary, indent=2) if options.json else options.table(summary))
     return 0
 
@@ -89,8 +91,10 @@ def parser() -> argparse.ArgumentParser:
     commands = root.add_subparsers(required=True, metavar="COMMAND")
     for command in COMMANDS:
         command.add_parser(commands)
+
     for subparser in commands.choices.values():
         subparser.add_argument("--json", action="store_true", help="print all results and machine details as JSON")
+
     return root
 
 

@@ -95,15 +95,19 @@ class Filler:
         total = self._spec.after + self._spec.sent + self._spec.pending
         for start in range(self._spec.after + 1, total + 1, self._spec.chunk):
             self._insert_chunk(start, min(start + self._spec.chunk - 1, total))
+
         if self._dialect == "postgresql":
             self._execute(f"SELECT setval(pg_get_serial_sequence('pillarbox_event', 'id'), {total + 1})")
+
         for table in TABLES:
             self._execute(ANALYZE[self._connection.dialect.name].format(table))
+
         self._connection.commit()
 
     def _prepare(self) -> None:
         if self._dialect == "mysql":
             self._execute("SET SESSION sql_log_bin = 0")
+
         self._execute(
             "CREATE TABLE bench_key (n INTEGER PRIMARY KEY, name VARCHAR(255), key_hash BIGINT, partition_no SMALLINT)"
         )
@@ -118,6 +122,7 @@ class Filler:
         if self._dialect == "mysql":
             self._execute("CREATE TABLE bench_number (n INTEGER PRIMARY KEY)")
             self._connection.execute(text("INSERT INTO bench_number VALUES (:n)"), [{"n": n} for n in range(1000)])
+
         self._connection.commit()
         if self._dialect == "mysql" and self._spec.in_binary_log:
             self._execute("SET SESSION sql_log_bin = 1")
@@ -142,17 +147,20 @@ class Filler:
                 " SELECT id, 0, recorded_at, 'long ago', 1, 0, id FROM pillarbox_event"
                 f" WHERE id BETWEEN {first} AND {sent_to}"
             )
+
         if last > sent_to and self._spec.ready:
             self._execute(
                 READY.format(
                     source="pillarbox_event e", where=f"WHERE e.id BETWEEN {max(first, sent_to + 1)} AND {last}"
                 )
             )
+
         self._connection.commit()
 
     def _numbers(self, first: int, last: int) -> str:
         if first == last:
             return f"(SELECT {first} AS n) AS g"
+
         match self._dialect:
             case "postgresql":
                 return f"generate_series({first}, {last}) AS g(n)"
@@ -174,7 +182,8 @@ class Filler:
 def insert_hold(url: str, destination: str, *, event_id: int = 1) -> None:
     """Turn a published event into a dead letter that blocks the later events of the key ``order-0000``."""
     name = "order-0000"
-    key_hash, destination_hash = hash_of(name), hash_of(destination)
+    key_hash = hash_of(name)
+    destination_hash = hash_of(destination)
     engine = create_engine(url)
     try:
         with engine.begin() as connection:

@@ -6,7 +6,11 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 from xml.sax.saxutils import escape
 
-WIDTH, MARGIN, LABEL_WIDTH, VALUE_WIDTH, ROW_HEIGHT = 420, 12, 180, 62, 22
+WIDTH = 420
+MARGIN = 12
+LABEL_WIDTH = 180
+VALUE_WIDTH = 62
+ROW_HEIGHT = 22
 
 # The image has its own background, so it stays readable if the page's theme differs from the browser's.
 STYLE = (
@@ -45,12 +49,14 @@ def bar_chart(
         body.append(_text(MARGIN, y, heading, "group"))
         for bar in bars:
             y += ROW_HEIGHT
-            length, style = max(1, round(bar.value * scale)), "highlighted" if bar.highlighted else "other"
+            length = max(1, round(bar.value * scale))
+            style = "highlighted" if bar.highlighted else "other"
             body += [
                 _text(MARGIN, y, bar.label),
                 f'<rect class="{style}" x="{LABEL_WIDTH}" y="{y - 13}" width="{length}" height="16" rx="2"/>',
                 _text(LABEL_WIDTH + length + 5, y, f"{bar.value:,.{decimals}f}"),
             ]
+
     height = y + 16
     head = (
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" width="{WIDTH * 5 // 4}" role="img"'

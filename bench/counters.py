@@ -45,16 +45,19 @@ def dedicated_account(url: str) -> Iterator[str]:
     if address.get_backend_name() not in ("mysql", "mariadb"):
         yield url
         return
+
     engine = create_engine(url)
     name = f"bench_{secrets.token_hex(6)}"
     try:
         with engine.begin() as connection:
             connection.exec_driver_sql(f"CREATE USER {name}@'127.0.0.1' IDENTIFIED BY '{name}'")
             connection.exec_driver_sql(f"GRANT ALL ON *.* TO {name}@'127.0.0.1'")
+
         yield address.set(username=name, password=name).render_as_string(hide_password=False)
     finally:
         with engine.begin() as connection:
             connection.exec_driver_sql(f"DROP USER IF EXISTS {name}@'127.0.0.1'")
+
         engine.dispose()
 
 
@@ -94,7 +97,9 @@ class Counters:
             # Compare only row counts, because these reads increase the commit count.
             if all(now[name] == before.get(name, 0) for name in now if name.startswith("rows")):
                 return now
+
             before = now
+
         return before
 
     def read_after_exit(self) -> Counts:
@@ -140,6 +145,7 @@ def _postgres(connection: Connection) -> Counts:
 def _mysql(connection: Connection, user: str) -> Counts:
     if not connection.exec_driver_sql("SELECT @@performance_schema").scalar_one():
         return {}
+
     statements = {
         name: tuple(map(int, counts)) for name, *counts in connection.execute(MYSQL_STATEMENTS, {"user": user})
     }
@@ -150,7 +156,8 @@ def _mysql(connection: Connection, user: str) -> Counts:
             counts[column] for name, counts in statements.items() if name.removeprefix("statement/sql/") in kinds
         )
 
-    inserted, updated = total(1, "insert", "insert_select", "replace"), total(1, "update", "update_multi")
+    inserted = total(1, "insert", "insert_select", "replace")
+    updated = total(1, "update", "update_multi")
     deleted = total(1, "delete", "delete_multi")
     return {
         "commits": total(0, "commit"),

@@ -46,8 +46,10 @@ def fill(
         write(connection, outbox_event, rows)
         write(connection, outbox_ready, [ready_row(row, ordered=ordered) for row in rows])
         connection.commit()
+
     for table in outbox_metadata.sorted_tables:
         connection.execute(text(ANALYZE.get(connection.dialect.name, "ANALYZE {}").format(table.name)))
+
     connection.commit()
 
 

@@ -78,6 +78,7 @@ class Stopwatch:
         start = time.perf_counter()
         if self._began is None:
             self._began = _Moment(start, time.process_time(), {})
+
         yield
         end = time.perf_counter()
         with self._lock:
@@ -99,6 +100,7 @@ class Stopwatch:
         """Return the measurements so far. Raise RuntimeError if nothing was settled."""
         if self._began is None or self._ended is None:
             raise RuntimeError("nothing was drained")
-        wall, cpu = self._ended.wall - self._began.wall, self._ended.cpu - self._began.cpu
+        wall = self._ended.wall - self._began.wall
+        cpu = self._ended.cpu - self._began.cpu
         parts = self._ended.parts
         return Figures(self.events, wall, cpu, parts["take"], parts["publish"], parts["settle"], profile)

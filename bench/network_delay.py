@@ -22,6 +22,7 @@ def delayed(url: str, milliseconds: float, round_trips: c_int64 | None = None) -
     if not milliseconds and round_trips is None:
         yield url
         return
+
     server = make_url(url)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         # A separate process, so that the proxy does not compete with the measured code for the interpreter lock.
@@ -47,6 +48,7 @@ def _connect(client: socket.socket, server: socket.socket, seconds: float, round
         if round_trips is not None and not awaits_response.is_set():
             awaits_response.set()
             round_trips.value += 1
+
         time.sleep(seconds)
 
     for source, target, before in ((client, server, before_request), (server, client, awaits_response.clear)):

@@ -34,7 +34,9 @@ def render_speed(results: Results, language: Language) -> str:
     """Return one row for each stage. The two figures of a row are from the same recording."""
     if not {"sources-postgres-kafka", "handlers-session", "scale", "handlers-latency"} <= results.keys():
         return NOT_RECORDED
-    backlog, scale = results["sources-postgres-kafka"], results["scale"]
+
+    backlog = results["sources-postgres-kafka"]
+    scale = results["scale"]
     relay, *debezium = (
         sources.read_figure(backlog, side, "events_per_second").value for side in ("polling", "tuned", "batching")
     )

@@ -65,22 +65,28 @@ def debezium(connect: str, url: str, broker: Broker, *, side: str) -> Iterator[S
             before = broker.arrived()
             with engine.begin() as connection:
                 write(connection, outbox_event, [row | {"event_type": WARM_UP_TYPE}])
+
             wait_for_count(broker.arrived, before + 1)
+
         manager.connector.stop()
         yield Sender(cpu.server_pids(connect), manager.connector.start)
     finally:
         if manager.connector.settings() is not None:
             manager.connector.delete()
+
         delete_topics_of(manager.name, broker.url)
         engine.dispose()
 
 
 def wait_for_count(count: Callable[[], int], expected: int, seconds: float = 120.0) -> None:
     """Wait until ``count()`` reaches ``expected``. Raise RuntimeError if it does not increase for ``seconds``."""
-    highest, deadline = 0, time.monotonic() + seconds
+    highest = 0
+    deadline = time.monotonic() + seconds
     while (current := count()) < expected:
         if current > highest:
-            highest, deadline = current, time.monotonic() + seconds
+            highest = current
+            deadline = time.monotonic() + seconds
         elif time.monotonic() > deadline:
             raise RuntimeError(f"{expected - current} events are missing, and none has arrived for {seconds:g} s")
+
         time.sleep(0.1)

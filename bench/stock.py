@@ -96,6 +96,7 @@ def find_keys_out_of_order(order_keys: Sequence[int], effects: Iterable[tuple[in
     waiting: dict[int, deque[int]] = defaultdict(deque)
     for number, key in enumerate(order_keys):
         waiting[key].append(number)
+
     last_ended_at: dict[int, float] = {}
     wrong = set()
     for number, ended_at in effects:
@@ -103,7 +104,9 @@ def find_keys_out_of_order(order_keys: Sequence[int], effects: Iterable[tuple[in
         expected = waiting[key].popleft() if waiting[key] else None
         if number != expected or ended_at - sleep < last_ended_at.get(key, -inf):
             wrong.add(key)
+
         last_ended_at[key] = ended_at
+
     return wrong
 
 
@@ -119,6 +122,7 @@ def open_stock_service(broker: Broker, handler: str, settings: Mapping[str, obje
             connection.exec_driver_sql("CREATE TABLE effect (number int, process int, ended_at float)")
             connection.exec_driver_sql("CREATE TABLE stock (sku int PRIMARY KEY, free int)")
             connection.exec_driver_sql(f"INSERT INTO stock SELECT generate_series(0, {PRODUCTS - 1}), 0")
+
         service = StockService(engine, broker.child_config(url) | {"handler": handler, "settings": settings})
         stack.callback(service.kill)
         yield service

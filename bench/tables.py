@@ -60,6 +60,7 @@ def format_contenders(figures: Mapping[str, Figure], names: Sequence[str], *, is
         text = format(figure, ",.0f" if is_rate else ",.1f")
         is_best = all(figure.is_better_than(rival, highest_wins=is_rate) for rival in rivals)
         cells[name] = f"**{text}**" if is_best else text
+
     return list(cells.values())
 
 
@@ -82,7 +83,8 @@ def recorded_table(headings: Row, summaries: Sequence[Summary], rows_of: Callabl
 
 
 def describe_recording(summary: Summary) -> str:
-    machine, rounds = summary["machine"], _count_rounds(summary)
+    machine = summary["machine"]
+    rounds = _count_rounds(summary)
     note = f"{rounds} rounds, recorded" if rounds > 1 else "Recorded"
     note += f" on {machine['at'][:10]} at commit {summary.get('commit', 'unknown')},"
     note += f" with {machine['cores']} cores ({name_processor(summary)})."

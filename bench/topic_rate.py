@@ -34,7 +34,8 @@ def read_topic_stats(broker: Broker, beginning: list[int]) -> TopicStats:
     Raises:
         RuntimeError: A record has a different timestamp type, or reading times out.
     """
-    consumer, topic = kafka_reader(broker.url), broker.destination
+    consumer = kafka_reader(broker.url)
+    topic = broker.destination
     try:
         expected = sum(end_offsets(consumer, topic)) - sum(beginning)
         consumer.assign([TopicPartition(topic, number, offset) for number, offset in enumerate(beginning)])
@@ -45,15 +46,18 @@ def read_topic_stats(broker: Broker, beginning: list[int]) -> TopicStats:
             records = consumer.consume(min(READ_BATCH, expected - seen), READ_TIMEOUT)
             if not records:
                 raise RuntimeError(f"only {seen} of {expected} records could be read from {topic}")
+
             for record in records:
                 kind, timestamp = record.timestamp()
                 if record.error() or kind != 2:  # TIMESTAMP_LOG_APPEND_TIME
                     raise RuntimeError(f"{topic}: {record.error()}, timestamp type {kind}")
+
                 seen += 1
                 headers = dict(record.headers() or ())
                 if headers["eventType"] != WARM_UP_TYPE.encode():  # Warm-up events can arrive late.
                     times.append(timestamp)
                     ids.add(headers["id"])
+
         return TopicStats(len(times), len(ids), (max(times) - min(times)) / 1000)
     finally:
         consumer.close()

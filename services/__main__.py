@@ -17,7 +17,8 @@ from services.registry import ON_DEMAND
 
 MIB = 1 << 20
 # Exit statuses: a server failed to start, or root must first install packages.
-FAILED, PACKAGES_MISSING = 1, 3
+FAILED = 1
+PACKAGES_MISSING = 3
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -29,6 +30,7 @@ def main(arguments: list[str] | None = None) -> int:
         ("down", "stop servers and keep their data"),
     ]:
         commands.add_parser(name, help=text).add_argument("names", nargs="*", metavar="SERVER")
+
     commands.add_parser("status", help="show the running processes and their memory use")
     commands.add_parser("env", help="print NAME=URL for each available server")
     commands.add_parser("wipe", help="stop all servers and delete their data, but keep the downloads")
@@ -39,6 +41,7 @@ def main(arguments: list[str] | None = None) -> int:
         ("cont", "SIGCONT"),
     ]:
         commands.add_parser(name, help=f"one process, such as kafka2: {text}").add_argument("part")
+
     commands.add_parser("running", help="list the servers that have a running process")
     runner = commands.add_parser("run", help="start servers, run a command, and stop the servers that were started")
     runner.add_argument("--no-fsync", action="store_true", help="turn off fsync in the servers and the command")
@@ -70,9 +73,11 @@ def _dispatch(options: argparse.Namespace) -> int:
         case "run":
             if options.no_fsync:
                 _skip_fsync()
+
             return _run(options.argv)
         case fault:
             getattr(faults, fault)(options.part)
+
     return 0
 
 
@@ -107,22 +112,26 @@ def _run(argv: list[str]) -> int:
     """
     signal.signal(signal.SIGTERM, _interrupted)
     split = argv.index("--") if "--" in argv else 0
-    names, command = argv[:split], argv[split + ("--" in argv) :]
+    names = argv[:split]
+    command = argv[split + ("--" in argv) :]
     before = set(control.partly_running())
     outcomes: list[StartResult] = []
     try:
         if not control.running():
             print("starting the servers; the first time they are downloaded, about half a gigabyte", flush=True)
+
         outcomes = control.up(names, report=_print_outcome)
         absent = [outcome for outcome in outcomes if outcome.problem]
         if absent and os.environ.get("PILLARBOX_REQUIRE_SERVICES") == "1":
             return _status_of(outcomes)
+
         return _call(command)
     except KeyboardInterrupt:
         return 128 + signal.SIGINT
     finally:
         if started := [name for name in control.partly_running() if name not in before]:
             control.down(started)
+
         print(_summary_of_skipped(outcomes))
 
 
@@ -160,7 +169,8 @@ def _install_hint(outcomes: list[StartResult]) -> str:
 
 
 def _print_status() -> None:
-    layout, sizes = Layout.of_checkout(), control.memory()
+    layout = Layout.of_checkout()
+    sizes = control.memory()
     print(f"data and logs in {layout.folder}, downloads in {layout.cache}, ports from {layout.first_port}")
     for name, size in sizes.items():
         print(f"{name:<17} {size / MIB:6.0f} MiB")

@@ -105,11 +105,13 @@ def _remove(url: URL, name: str) -> None:
             cursor.execute(readers, (name,))  # FORCE does not terminate replication connections
             cursor.execute(f"DROP DATABASE {name} WITH (FORCE)")
             return
+
         # A transaction that a test left open holds metadata locks, and DROP DATABASE would wait for them.
         cursor.execute("SELECT id FROM information_schema.processlist WHERE db = %s", (name,))
         for (connection_id,) in cursor.fetchall():
             with _ignore_unknown_connection():
                 cursor.execute(f"KILL {connection_id}")
+
         cursor.execute(f"DROP DATABASE {name}")
 
 
@@ -119,6 +121,7 @@ def fresh_virtual_host(url: str, management: str | None) -> Iterator[str]:
     if management is None:
         yield url
         return
+
     name = unique("t")
     _manage(management, "PUT", f"/api/vhosts/{name}")
     try:
@@ -147,8 +150,10 @@ def create_topic(admin: AdminClient, partitions: int, replication: int, config: 
             and all(_knows_topic(broker.host, broker.port, name) for broker in cluster.brokers.values())
         ):
             return name
+
         if time.monotonic() > deadline:
             raise TimeoutError(f"topic {name} has no full set of replicas after 30 s")
+
         time.sleep(0.02)
 
 
@@ -171,19 +176,24 @@ def _version(name: str, url: str) -> str:
     if name == "kafka":
         brokers = AdminClient({"bootstrap.servers": bootstrap_of(url), "log_level": 0}).list_topics(timeout=5).brokers
         return f"{len(brokers)} brokers"
+
     if name in RABBITMQS:
         return _rabbitmq_version(url)
     if name == "nats":
         return _nats_version(url)
+
     if name == "redis":
         with redis.Redis.from_url(url, socket_timeout=5, socket_connect_timeout=5) as client:
             return str(client.info("server")["redis_version"])
+
     if name == "sqs":
         endpoint = make_url(url.partition("endpoint=")[2])
         socket.create_connection((endpoint.host, endpoint.port or 80), timeout=5).close()
         return "ElasticMQ"
+
     if name == "mosquitto":
         return _mqtt_version(make_url(url))
+
     with _connect(make_url(url)) as connection, connection.cursor() as cursor:
         cursor.execute("SHOW server_version" if name == "postgres" else "SELECT version()")
         row = cursor.fetchone()
@@ -218,6 +228,7 @@ def _connect(url: URL) -> "psycopg.Connection | pymysql.Connection":
     if url.get_backend_name() == "postgresql":
         plain = url.set(drivername="postgresql").render_as_string(hide_password=False)
         return psycopg.connect(plain, autocommit=True, connect_timeout=5)
+
     connection: pymysql.Connection = pymysql.connect(
         host=url.host,
         port=url.port or 3306,

@@ -26,6 +26,7 @@ class Package:
     def installed(self) -> bool:
         if self.command is not None and shutil.which(self.command):
             return True
+
         status = subprocess.run(
             ["dpkg-query", "-W", "-f", "${db:Status-Status}", self.name],
             capture_output=True,
@@ -89,9 +90,11 @@ def unpack(layout: Layout, packages: list[str], name: str) -> Path:
             except ServiceError:
                 if os.geteuid() != 0:
                     raise
+
                 # A new machine has no package lists yet.
                 run(["apt-get", "-qq", "-o", "DPkg::Lock::Timeout=300", "update"], log, seconds=600)
                 run(fetch, log, seconds=300)
+
             for archive in sorted(Path(downloads).glob("*.deb")):
                 run(["dpkg-deb", "-x", archive, new], log, seconds=120)
 
@@ -104,6 +107,7 @@ def _prevent_service_starts() -> Iterator[None]:
     if POLICY.exists():
         yield
         return
+
     POLICY.write_text("#!/bin/sh\nexit 101\n")
     POLICY.chmod(0o755)
     try:

@@ -44,12 +44,14 @@ def up(names: Collection[str] = (), report: Callable[[StartResult], None] = lamb
         outcomes = [StartResult(server.name, "external") for server in wanted if _is_user_provided(server)]
         for outcome in outcomes:
             report(outcome)
+
         _install_packages(managed, layout)
         try:
             with ThreadPoolExecutor(max_workers=len(wanted)) as pool:
                 outcomes += pool.map(lambda server: _bring_up(server, report), managed)
         finally:
             _write_env(layout)
+
     return outcomes
 
 
@@ -136,6 +138,7 @@ def _start_server(server: Server) -> StartResult:
         return StartResult(
             server.name, "missing", problem=f"needs {', '.join(missing_packages)}", missing=tuple(missing_packages)
         )
+
     was_running = server.running()
     started_at = fetched = time.monotonic()
     try:
@@ -144,6 +147,7 @@ def _start_server(server: Server) -> StartResult:
         server.start()
     except (ServiceError, OSError) as error:
         return StartResult(server.name, "failed", fetched - started_at, problem=str(error))
+
     state = "was up" if was_running else "started"
     return StartResult(server.name, state, fetched - started_at, time.monotonic() - fetched)
 

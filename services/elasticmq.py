@@ -44,7 +44,8 @@ class ElasticMQ:
         return self.parts()[self.name].pid() is not None
 
     def start(self) -> None:
-        process, port = self.parts()[self.name], self.layout.port(PORT)
+        process = self.parts()[self.name]
+        port = self.layout.port(PORT)
         if process.pid() is None:
             path = self.layout.path("data", self.name) / "elasticmq.conf"
             path.write_text(CONFIGURATION.format(port=port))

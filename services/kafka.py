@@ -16,9 +16,12 @@ from services.layout import Layout, user_for
 from services.process import Process, run
 
 LIBRARIES = ["org.apache.kafka:kafka_2.13:4.4.0", "org.slf4j:slf4j-simple:1.7.36"]
-CONTROLLER, BROKERS = 0, (1, 2, 3)
+CONTROLLER = 0
+BROKERS = (1, 2, 3)
 # Offsets in the checkout's block of ports. A node adds its ID to each of them.
-FIRST_PORT, PROXY_PORT, BEHIND_PROXY_PORT = 40, 50, 53
+FIRST_PORT = 40
+PROXY_PORT = 50
+BEHIND_PROXY_PORT = 53
 SETTINGS = {
     "default.replication.factor": 3,
     "min.insync.replicas": 2,
@@ -97,12 +100,15 @@ class Kafka:
     def _node(self, node: int) -> KafkaNode:
         controller = self._address(FIRST_PORT + CONTROLLER)
         if node == CONTROLLER:
-            role, heap_mb = controller_settings(controller), 128
+            role = controller_settings(controller)
+            heap_mb = 128
         else:
             address, proxy, behind = (
                 self._address(offset + node) for offset in (FIRST_PORT, PROXY_PORT, BEHIND_PROXY_PORT)
             )
-            role, heap_mb = broker_settings(address, controller=controller, proxy=proxy, behind_proxy=behind), 320
+            role = broker_settings(address, controller=controller, proxy=proxy, behind_proxy=behind)
+            heap_mb = 320
+
         data = self.layout.path("data", _part(node), owner=user_for("nobody"))
         return KafkaNode(node, kafka_jars(self.layout), data, {**SETTINGS, **role}, heap_mb)
 
@@ -116,15 +122,19 @@ class Kafka:
         formatted = self.layout.path("data") / f"{self.name}.made"
         if formatted.exists():
             return
+
         for node in (CONTROLLER, *BROKERS):
             shutil.rmtree(self._node(node).data)
-        controller, owner = self._node(CONTROLLER), user_for("nobody")
+
+        controller = self._node(CONTROLLER)
+        owner = user_for("nobody")
         run(controller.format_command(), self.parts()[_part(CONTROLLER)].log, seconds=120, user=owner)
         for broker in map(self._node, BROKERS):
             broker.copy_format_from(controller)
             if owner is not None:
                 for path in broker.data.rglob("*"):
                     shutil.chown(path, owner)
+
         formatted.touch()
 
     def _wait(self, node: int, brokers: set[int]) -> None:

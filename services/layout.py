@@ -47,12 +47,14 @@ class Layout:
             if state:  # copied from another checkout, which still owns these ports, data and processes
                 shutil.rmtree(services_folder)
                 services_folder.mkdir()
+
             state = {
                 "checkout": str(checkout),
                 "folder": str(_choose_folder(services_folder)),
                 "first_port": _choose_ports(),
             }
             state_file.write_text(json.dumps(state))
+
         return cls(checkout, Path(state["folder"]), _cache_folder(), int(state["first_port"]))
 
     @property

@@ -19,7 +19,8 @@ max_queued_messages 100000
 set_tcp_nodelay true
 """
 # MQTT 5.0, 3.1 and 3.14: clean start, no keep-alive, no properties, an empty client id.
-CONNECT, DISCONNECT = b"\x10\x0d\x00\x04MQTT\x05\x02\x00\x00\x00\x00\x00", b"\xe0\x00"
+CONNECT = b"\x10\x0d\x00\x04MQTT\x05\x02\x00\x00\x00\x00\x00"
+DISCONNECT = b"\xe0\x00"
 
 
 @dataclass(frozen=True, slots=True)

@@ -42,7 +42,8 @@ class Moto:
         return self.parts()[self.name].pid() is not None
 
     def start(self) -> None:
-        process, port = self.parts()[self.name], self.layout.port(PORT)
+        process = self.parts()[self.name]
+        port = self.layout.port(PORT)
         if process.pid() is None:
             command = [sys.executable, "-S", "-m", "moto.server", "-H", "127.0.0.1", "-p", str(port)]
             process.spawn(command, env={"PYTHONPATH": str(self._packages())})

@@ -75,7 +75,8 @@ class MySQL:
 
     def start(self) -> None:
         if not self.running():
-            binaries, owner = self.build.fetch(self.layout), user_for("nobody")
+            binaries = self.build.fetch(self.layout)
+            owner = user_for("nobody")
             common = [
                 *binaries.command,
                 "--no-defaults",
@@ -104,6 +105,7 @@ class MySQL:
                 user=owner,
                 env=binaries.environment,
             )
+
         self.process.wait(self._is_ready, seconds=60)
 
     def start_part(self, part: str) -> None:
@@ -120,6 +122,7 @@ class MySQL:
         made = self.layout.path("data") / f"{self.name}.made"
         if made.exists():
             return
+
         shutil.rmtree(self.layout.folder / "data" / self.name, ignore_errors=True)
         data = self._data_folder(binaries, owner)
         make = partial(run, log=self.process.log, seconds=120, user=owner, env=binaries.environment)
@@ -142,6 +145,7 @@ class MySQL:
             if owner is not None:
                 for path in data.rglob("*"):
                     shutil.chown(path, owner)
+
         made.touch()
 
     def _is_ready(self) -> bool:
@@ -157,6 +161,7 @@ class MySQL:
             )
         except pymysql.Error:
             return False
+
         with connection, connection.cursor() as cursor:
             return bool(cursor.execute("SELECT 1"))
 

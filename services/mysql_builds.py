@@ -104,6 +104,7 @@ class JarBuild:
                     archive.extractall(scratch)
                     for entry in (Path(scratch) / self.inside).iterdir():
                         entry.rename(new / entry.name)
+
         for program in (new / "bin").iterdir():
             program.chmod(0o755)
 

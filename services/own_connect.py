@@ -17,6 +17,7 @@ def kafka_connect(kafka_url: str) -> Iterator[str]:
     if VARIABLE in read_settings() or worker.running():
         yield read_settings().get(VARIABLE, worker.url)
         return
+
     try:
         worker.start()
         yield worker.url

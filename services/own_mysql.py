@@ -103,6 +103,7 @@ def own_mysql(*options: str, kind: Callable[[Layout], MySQL] = mysql) -> Iterato
     os.chmod(folder, 0o755)
     if (owner := user_for("nobody")) is not None:
         shutil.chown(folder, owner)
+
     server = OwnMySQL(folder, options, kind)
     try:
         server.start()

@@ -42,7 +42,10 @@ def run_pgbouncer(server_url: str, more: str = "") -> Iterator[str]:
     root = read_settings().get(f"{PREFIX}PGBOUNCER")
     if root is None:
         raise ServiceError(f"{PREFIX}PGBOUNCER is not set; python -m services up pgbouncer")
-    url, port, folder = make_url(server_url), free_port(), Path(tempfile.mkdtemp(prefix="pillarbox-pgbouncer-"))
+
+    url = make_url(server_url)
+    port = free_port()
+    folder = Path(tempfile.mkdtemp(prefix="pillarbox-pgbouncer-"))
     text = CONFIGURATION.format(host=url.host, server_port=url.port, port=port, user=url.username, more=more)
     (folder / "pgbouncer.ini").write_text(text)
     folder.chmod(0o755)
@@ -55,12 +58,14 @@ def run_pgbouncer(server_url: str, more: str = "") -> Iterator[str]:
             stdout=log,
             stderr=log,
         )
+
     try:
         deadline = time.monotonic() + 20
         while not _listens(port):
             assert process.poll() is None, (folder / "log").read_text()[-2_000:]
             assert time.monotonic() < deadline
             time.sleep(0.02)
+
         yield url.set(host="127.0.0.1", port=port).render_as_string(hide_password=False)
     finally:
         process.kill()

@@ -55,6 +55,7 @@ class OwnPostgres:
         if primary is not None:  # as its standby
             login = primary.url.replace("+psycopg", "")
             command = [programs / "pg_basebackup", "-D", folder / "data", "-d", login, "-R", "-c", "fast", "--no-sync"]
+
         subprocess.run(command, user=self._user, cwd="/", check=True, capture_output=True, timeout=120)
 
     def start(self) -> None:
@@ -68,11 +69,13 @@ class OwnPostgres:
                 stdout=log,
                 stderr=log,
             )
+
         deadline = time.monotonic() + 60
         while True:
             with suppress(psycopg.OperationalError):
                 psycopg.connect(self.url.replace("+psycopg", ""), connect_timeout=2).close()
                 return
+
             assert time.monotonic() < deadline, (self._folder / "log").read_text()[-2_000:]
             time.sleep(0.05)
 
@@ -94,6 +97,7 @@ class OwnPostgres:
         )
         if result.returncode != 0:
             return False
+
         self.small = mount_point / "space"
         self.small.mkdir()
         self._give_to_server_user(self.small)
@@ -119,6 +123,7 @@ def own_postgres(
     programs = binaries(Layout.of_checkout(), version)
     if not (programs / "initdb").exists():
         raise FileNotFoundError(programs / "initdb")
+
     folder = Path(tempfile.mkdtemp(prefix="pillarbox-postgres-"))
     os.chmod(folder, 0o755)
     server = OwnPostgres(folder, programs, primary, **options)

@@ -72,6 +72,7 @@ class Postgres:
                 *options,
             ]
             self.process.spawn(command, user=owner)
+
         self.process.wait(self._is_ready, seconds=60)
         self._make_database()
 
@@ -91,6 +92,7 @@ class Postgres:
             flags = ["-A", "trust", "-U", "pillarbox", "-E", "UTF8", "--locale=C.UTF-8", "--no-sync"]
             run([binaries(self.layout) / "initdb", "-D", data, *flags], self.process.log, seconds=120, user=owner)
             made.touch()
+
         return self.layout.folder / "data" / self.name
 
     def _connect(self) -> psycopg.Connection:

@@ -60,6 +60,7 @@ class Process:
                 check=True,
                 timeout=30,
             )
+
         pid = int(launched.stdout)
         self.record.write_text(json.dumps({"pid": pid, "started": _start_time(pid), "boot": _boot()}))
 
@@ -87,12 +88,15 @@ class Process:
         pid = self.pid()
         if pid is None:
             return
+
         members = process_tree(pid)
         for member in members:
             _send(member, signal.SIGCONT)  # a frozen process cannot handle a signal
+
         _send(pid, number)
         if not _wait_for_exit(members, seconds):
             self.kill()
+
         self.record.unlink(missing_ok=True)
 
     def kill(self, seconds: float = 10) -> None:

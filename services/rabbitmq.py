@@ -22,7 +22,10 @@ from services.process import Process
 
 # The wrapper on the PATH only accepts the package's own data folder, and hides the reason for a failed start.
 SERVER = Path("/usr/lib/rabbitmq/bin/rabbitmq-server")
-AMQP, DISTRIBUTION, MANAGEMENT, EPMD = 30, 31, 32, 33
+AMQP = 30
+DISTRIBUTION = 31
+MANAGEMENT = 32
+EPMD = 33
 CONFIGURATION = """\
 listeners.tcp.default = 127.0.0.1:{amqp}
 management.tcp.ip = 127.0.0.1
@@ -65,14 +68,17 @@ class RabbitMQ:
         return all(process.pid() is not None for process in self.parts().values())
 
     def start(self) -> None:
-        parts, owner = self.parts(), user_for("rabbitmq")
+        parts = self.parts()
+        owner = user_for("rabbitmq")
         environment = self._environment(owner)
         if parts[self.port_mapper].pid() is None:
             parts[self.port_mapper].spawn(["epmd"], user=owner, env=environment)
             epmd_port = self._port(EPMD)
             parts[self.port_mapper].wait(lambda: not port_is_free(epmd_port), seconds=10)
+
         if parts[self.name].pid() is None:
             parts[self.name].spawn([self.programs()[0]], user=owner, env=environment)
+
         parts[self.name].wait(self._is_ready, seconds=180)
 
     def start_part(self, part: str) -> None:
@@ -125,6 +131,7 @@ class RabbitMQ:
             pika.BlockingConnection(parameters).close()
         except (AMQPError, OSError):
             return False
+
         return self._management_is_ready()
 
     def _management_is_ready(self) -> bool:

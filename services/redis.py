@@ -10,7 +10,9 @@ from services.apt import Package
 from services.layout import Layout
 from services.process import Process
 
-REDIS, OLDEST_REDIS, VALKEY = "redis-server=8.8.0", "redis-server=7.0.12", "valkey-server=9.1.0"
+REDIS = "redis-server=8.8.0"
+OLDEST_REDIS = "redis-server=7.0.12"
+VALKEY = "valkey-server=9.1.0"
 PORT = 26
 # The size limit is low, so that a test can exceed it cheaply.
 CONFIGURATION = """\
@@ -43,7 +45,8 @@ class Redis:
         return self.parts()[self.name].pid() is not None
 
     def start(self) -> None:
-        process, port = self.parts()[self.name], self.layout.port(PORT)
+        process = self.parts()[self.name]
+        port = self.layout.port(PORT)
         if process.pid() is None:
             process.spawn([program(self.layout), write_configuration(self.layout.path("data", self.name), port)])
         process.wait(lambda: ping(port) == b"+PONG", seconds=60)

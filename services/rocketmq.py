@@ -91,7 +91,8 @@ class RocketMQ:
 
     def _home(self) -> Path:
         """Write the configuration files, and return the folder that holds them, the logs and the data."""
-        home, port = self.layout.path("data", self.name, owner=user_for("nobody")), self.layout.port
+        home = self.layout.path("data", self.name, owner=user_for("nobody"))
+        port = self.layout.port
         shared = {"namesrvAddr": self._address(NAME_SERVER), "bindAddress": "127.0.0.1"}
         for name, settings in (
             ("namesrv", {"listenPort": port(NAME_SERVER)}),
@@ -100,6 +101,7 @@ class RocketMQ:
             (home / f"{name}.conf").write_text(
                 "".join(f"{key}={value}\n" for key, value in (shared | settings).items())
             )
+
         proxy = {
             "rocketMQClusterName": "DefaultCluster",
             "proxyMode": "CLUSTER",

@@ -32,5 +32,6 @@ def wait_until(
         # Only a check that began after the deadline counts, because this process may have stalled during the check.
         if checked_at > started_at + seconds:
             raise AssertionError(f"Timed out after {seconds:g} s waiting for {what() if callable(what) else what}")
+
         now = time.monotonic()
         time.sleep(max(interval, min(4 * (now - checked_at), (now - started_at) / 10, 0.5)))

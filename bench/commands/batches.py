@@ -45,10 +45,13 @@ def run(options: argparse.Namespace) -> Summary:
         for service in services.values():
             service.scale_to(1)
             measure_rate(service, 1)  # This waits until the relay and the consumer have their partitions.
+
         for _ in range(options.rounds):
             for name, service in services.items():
                 rounds[name].append(measure_rate(service, options.events))
+
         deadlocks = {name: stop_and_count_deadlocks(service) for name, service in services.items()}
+
     return {"bench": "batches", "rounds": rounds, "deadlocks": deadlocks, "machine": machine.facts()}
 
 

@@ -68,6 +68,7 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
             brokers = {broker: compare(broker, engine, options) for broker in options.brokers}
         finally:
             engine.dispose()
+
     task = {name: getattr(options, name) for name in ("database", "events", "batch", "rounds")}
     return {"bench": "consume", **task, "brokers": brokers, "versions": versions, "machine": machine.facts()}
 
@@ -90,6 +91,7 @@ def compare(broker: str, engine: Engine, options: argparse.Namespace) -> dict[st
                 prepare()
                 rounds[side].append(measure(raw_consumer.consume if side == "raw" else consume, subscription))
                 log_progress(f"{broker}, {side}: {rounds[side][-1].events_per_second:,.0f} events/s")
+
     medians = {
         field: {side: round(median(getattr(result, field) for result in rounds[side]), 1) for side in SIDES}
         for field in Round._fields
@@ -118,11 +120,14 @@ def measure(side: Callable[[Subscription], None], subscription: Subscription) ->
     with subscription.engine.begin() as connection:
         for table in ("pillarbox_inbox_event", EFFECT.name):
             connection.execute(text(f"TRUNCATE TABLE {table}"))
+
     side(replace(subscription, handler=timed_handler))
     with subscription.engine.connect() as connection:
         rows, distinct = connection.execute(select(func.count(), func.count(EFFECT.c.event_id.distinct()))).one()
+
     if rows != distinct or rows != subscription.events:
         raise RuntimeError(f"{subscription.events} events produced {rows} rows, for {distinct} distinct events")
+
     (start, start_cpu), (end, end_cpu) = min(starts), max(ends)
     return Round(rows / (end - start), (end_cpu - start_cpu) / rows * 1e6, rows / len(ends))
 
@@ -192,7 +197,8 @@ BACKLOGS = {"kafka": kafka_backlog, "rabbitmq": rabbitmq_backlog}
 
 def publish(url: str, destination: str, events: int) -> None:
     """Publish events of about 300 bytes, each with its own ordering key, as a relay would."""
-    new_id, now = EventIdGenerator().new, datetime.now(UTC)
+    new_id = EventIdGenerator().new
+    now = datetime.now(UTC)
     template = Message("", "order.created", 1, "order", None, None, now, None, JSON, b"", destination, None)
     with closing(open_publisher(url, timeout=60)) as publisher:
         for start in range(0, events, 1_000):
@@ -217,5 +223,7 @@ def format_table(summary: dict[str, Any]) -> str:
             lines.append(
                 f"{broker:9} {side:8} {rate:>7,.0f} events/s  {cpu:>6,.0f} us CPU per event  {per_call:>4.0f} per call"
             )
+
         lines.append(f"{broker:9} ratio {result['ratio']:.2f}")
+
     return "\n".join(lines)

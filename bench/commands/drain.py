@@ -99,6 +99,7 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
     summary = summarize(task, compare(task, log_progress), servers["versions"])
     if options.profile:
         summary["profile"] = run_once(task, "product", profile=True).profile
+
     return summary
 
 
@@ -108,11 +109,13 @@ def compare(task: Task, report: Callable[[str], None]) -> Rounds:
         report(f"warm-up, {side}")
         warm_up_events = min(WARM_UP_EVENTS, task.events)
         run_once(replace(task, events=warm_up_events, unordered_events=warm_up_events), side)
+
     rounds: Rounds = {side: [] for side in task.sides}
     for number, side in alternate_sides(task.rounds, task.sides):
         figures = run_once(task, side)
         rounds[side].append(figures)
         report(f"round {number}, {side}: {figures.rate:,.0f} events/s")
+
     return rounds
 
 
@@ -132,11 +135,14 @@ def run_once(task: Task, side: Side, *, profile: bool = False) -> Figures:
         with count_database_work(url) as (account_url, work):
             job = Job(side, account_url, broker.url, broker.destination, task.batch, profile, task.one_at_a_time)
             figures = measure(job)
+
         figures = replace(figures, work=per_event(work, events))
         verify(url, events)
         wait_for_arrival(broker, events)
+
     if figures.events != events:
         raise RuntimeError(f"the {side} side settled {figures.events} events, not {events}")
+
     return figures
 
 
@@ -172,6 +178,7 @@ def verify(url: str, events: int) -> None:
             ]
     finally:
         engine.dispose()
+
     if counts != [events, 0, 0]:
         raise RuntimeError(f"{events} events have {counts[0]} receipts; {counts[1]} are ready and {counts[2]} parked")
 
@@ -233,7 +240,9 @@ def format_table(summary: dict[str, Any]) -> str:
             results = summary[side]
             costs = (*results["microseconds_per_event"].values(), results["cpu_microseconds_per_event"])
             lines.append(f"{side:9} {results['events_per_second']:>9,}  {'  '.join(f'{cost:>7.1f}' for cost in costs)}")
+
     if summary["unordered_ratio"]:
         lines.append(f"unordered : in order {summary['unordered_ratio']:.2f}")
+
     lines.append(f"ratio {summary['ratio']:.2f}" if summary["ratio"] else "one side only")
     return "\n".join([*lines, *([summary["profile"]] if "profile" in summary else [])])

@@ -142,6 +142,7 @@ def render_charts(results: Results) -> dict[str, str]:
     charts = report.render_charts(results["peers"]) if "peers" in results else {}
     if not _of_kind(results, "sources"):
         return charts
+
     return charts | {
         "benchmark-throughput.svg": bar_chart(
             "Events per second from a backlog",
@@ -199,6 +200,7 @@ def render_sizing_sections(results: Results) -> dict[str, str]:
         sections[section] = markdown_table(
             headings, ((label, *(column[label] for column in columns)) for label in labels)
         )
+
     return sections
 
 
@@ -233,7 +235,8 @@ def _scale(summary: Summary) -> str:
 
 def _web(summary: Summary) -> str:
     table = recorded_table(("Application", "Relay", "Median, ms", "p99, ms", "Events/s"), [summary], _requests)
-    rate, seconds = summary["requests_per_second"], summary["seconds"]
+    rate = summary["requests_per_second"]
+    seconds = summary["seconds"]
     return (
         f"{table} A round lasts {seconds:g} s, at {rate:g} requests per second."
         f" A row's percentiles cover the {round(rate * seconds) * summary['rounds']:,} requests of all its rounds."
@@ -249,7 +252,8 @@ def _requests(summary: Summary) -> Iterator[Row]:
 
 
 def _senders(summary: Summary) -> Iterator[Row]:
-    route, metrics = _route(summary), ("events_per_second", "written_per_second", "p50_ms", "p99_ms")
+    route = _route(summary)
+    metrics = ("events_per_second", "written_per_second", "p50_ms", "p99_ms")
     for sender, label in SENDERS.items():
         if medians := summary["median"].get(sender):
             cells = (f"{sources.read_figure(summary, sender, key):,.0f}" if key in medians else "-" for key in metrics)
@@ -275,7 +279,9 @@ def _takeover(summary: Summary) -> Iterator[Row]:
 
 def _shards(summary: Summary) -> Iterator[Row]:
     labels = {"rss_mib": "memory, MiB", "threads": "threads", "database_connections": "database connections"}
-    cases, seconds, rounds = ("one", "all"), summary["status_seconds"], summary.get("status_rounds", {})
+    cases = ("one", "all")
+    seconds = summary["status_seconds"]
+    rounds = summary.get("status_rounds", {})
     yield "`pillarbox status`, s", *(f"{Figure(seconds[case], rounds.get(case, ())):.1f}" for case in cases)
     for name, label in labels.items():
         yield f"A relay's {label}", *(f"{summary['relay'][case][name]:,.0f}" for case in cases)
@@ -291,7 +297,8 @@ def _writes(summary: Summary) -> Iterator[Row]:
 def _history(summary: Summary) -> Iterator[Row]:
     label = f"{SERVERS[summary['database']]}, batches of up to {summary['batch']:,}"
     for published, result in ((0, summary["without"]), (summary["sent"], summary["with"])):
-        medians, ranges = result["milliseconds"], result["range_milliseconds"]
+        medians = result["milliseconds"]
+        ranges = result["range_milliseconds"]
         times = (f"{Figure(medians[part], ranges[part]):.1f}" for part in ("take", "settle"))
         examined = result["database_work_per_event"].get("rows_examined")
         yield label, f"{published:,}", *times, "-" if examined is None else f"{examined:.2f}"

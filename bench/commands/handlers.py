@@ -55,6 +55,7 @@ def run(options: argparse.Namespace) -> Summary:
     contenders = [*(own if options.no_peers else case.contenders)]
     if options.baseline:
         contenders += [each._replace(name=f"{each.name} (baseline)", python=options.baseline) for each in own]
+
     peers = {peer.name: install_peers().get(peer.package) for peer in contenders if peer.is_peer}
     conditions = {"delay_ms": case.delay_ms, "connections": case.connections}
     with ExitStack() as stack:
@@ -65,12 +66,15 @@ def run(options: argparse.Namespace) -> Summary:
                 pipeline.park(options.waiting)
             elif any(contender.has_waiting_events for contender in case.contenders):
                 pipeline.send(options.waiting)  # Both sides then have outbox and broker tables of the same size.
+
         if case.is_latency:
             rounds = measure_latencies(pipelines, options.rounds, options.sparse_events)
         else:
             rounds, conditions["shortest_seconds"] = measure_rates(pipelines, options.rounds, options.seconds)
+
         for pipeline in pipelines:
             pipeline.verify(case)
+
     return {
         "bench": "handlers",
         "case": options.case,
@@ -88,6 +92,7 @@ def measure_rates(pipelines: Sequence[Pipeline], rounds: int, seconds: float) ->
     """Return each contender's events per second in each round, and the duration of the shortest round."""
     for pipeline in pipelines:
         pipeline.warm_up()
+
     rates: dict[str, list[float]] = {pipeline.contender.name: [] for pipeline in pipelines}
     durations = []
     for pipeline in [*pipelines] * rounds:
@@ -95,6 +100,7 @@ def measure_rates(pipelines: Sequence[Pipeline], rounds: int, seconds: float) ->
         durations.append(pipeline.measure_rate(seconds))
         rates[pipeline.contender.name].append(round(pipeline.rate, 1))
         log_progress(f"{pipeline.contender.name}: {pipeline.rate:,.0f} events/s for {durations[-1]:.1f} s")
+
     return rates, round(min(durations), 2)
 
 
@@ -102,11 +108,13 @@ def measure_latencies(pipelines: Sequence[Pipeline], rounds: int, events: int) -
     """Return each contender's median milliseconds in each round."""
     for pipeline in [*pipelines] * WARM_UP_EVENTS:
         pipeline.send(1)
+
     samples: dict[str, list[float]] = {pipeline.contender.name: [] for pipeline in pipelines}
     for pipeline in [*pipelines] * rounds * events:
         # The pauses vary in length, so that the events do not stay in step with a worker's polling.
         time.sleep(LATENCY_INTERVAL / len(pipelines) * random.uniform(0.7, 1.0))
         samples[pipeline.contender.name].append(pipeline.send(1) * 1000)
+
     return {
         name: [round(median(values[start : start + events]), 2) for start in range(0, len(values), events)]
         for name, values in samples.items()

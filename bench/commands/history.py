@@ -36,7 +36,8 @@ def add_parser(commands: Any) -> None:
 def run(options: argparse.Namespace) -> dict[str, Any]:
     """Return the batch durations in milliseconds and the rows examined per event, with and without history."""
     results = {name: measure_with_history(options, sent) for name, sent in (("without", 0), ("with", options.sent))}
-    before, after = results["without"]["milliseconds"], results["with"]["milliseconds"]
+    before = results["without"]["milliseconds"]
+    after = results["with"]["milliseconds"]
     return {
         "bench": "history",
         "database": options.database,
@@ -63,12 +64,14 @@ def measure_with_history(options: argparse.Namespace, sent: int) -> dict[str, An
             with create_engine(url, poolclass=NullPool, isolation_level="AUTOCOMMIT").connect() as connection:
                 connection.exec_driver_sql("VACUUM pillarbox_event, pillarbox_receipt, pillarbox_ready")
                 connection.exec_driver_sql("CHECKPOINT")
+
         filled = time.monotonic() - start
         log_progress(f"{sent:,} sent and {options.pending:,} pending on {options.database}: {filled:.0f} s")
         watch = LimitedWatch(min(options.measured, options.pending))
         used = machine.busy()
         with count_database_work(url) as (account_url, work):
             drain(account_url, options.batch, watch)
+
         return {
             "milliseconds": {part: round(median(durations) * 1e3, 2) for part, durations in watch.durations.items()},
             "range_milliseconds": {

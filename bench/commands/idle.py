@@ -49,20 +49,25 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
         baseline = difference(counters.read(), baseline)  # PostgreSQL also counts autovacuum and these queries.
         with start_child("relay", config) as relay:
             time.sleep(min(5.0, options.seconds))  # Let the relay acquire its partitions and become idle.
-            before, cpu, begin = counters.read(), relay.request("state")["cpu"], time.monotonic()
+            before = counters.read()
+            cpu = relay.request("state")["cpu"]
+            begin = time.monotonic()
             server_before = counters.session_cpu_seconds()
             time.sleep(options.seconds)
             server_after = counters.session_cpu_seconds()
             work = difference(counters.read(), before)
-            seconds, cpu = time.monotonic() - begin, relay.request("state")["cpu"] - cpu
+            seconds = time.monotonic() - begin
+            cpu = relay.request("state")["cpu"] - cpu
             counters.close()
             log_progress(f"counted in {seconds:.1f} s: {work}; without a relay: {baseline}")
             writer = Writer(url, broker.destination, 300)
             for number in range(options.events):
                 time.sleep(options.rest + 0.07 * number)  # Avoid synchronizing with the polling interval.
                 writer.write()
+
             wait_for(relay, None, options.events)
             confirmations = relay.end()["confirmations"]
+
     return {
         "bench": "idle",
         **describe_servers(options.database, options.broker),

@@ -42,6 +42,7 @@ def run(options: argparse.Namespace) -> Summary:
     settings = read_settings()
     if options.publish and not settings.get(f"{PREFIX}ROCKETMQ"):
         raise SystemExit("The published report needs RocketMQ. Start it with: python -m services up rocketmq")
+
     needs_debezium = not options.strategies or "S6" in options.strategies
     arguments = {
         "database": find_server("mysql").url,
@@ -57,12 +58,14 @@ def run(options: argparse.Namespace) -> Summary:
     command += [f"--strategy={strategy}" for strategy in options.strategies]
     if OUTPUT.exists():
         shutil.rmtree(OUTPUT)
+
     OUTPUT.mkdir(parents=True)
     subprocess.run(command, stdout=sys.__stderr__, check=True)
     if options.publish:
         for name, target in PUBLISHED_FILES.items():
             target.parent.mkdir(exist_ok=True)
             shutil.copyfile(OUTPUT / name, target)
+
     cells = load_run(OUTPUT).cells
     return {
         "bench": "lab",

@@ -41,11 +41,13 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
     """Return the median latency in milliseconds for each side and stage, and the product-to-raw ratios."""
     if options.writers:
         return wake_cost.run(options)
+
     rounds: dict[Side, list[dict[str, dict[str, float]]]] = {side: [] for side in SIDES}
     for number, side in alternate_sides(options.rounds):
         results = run_round(options, side)
         rounds[side].append(results)
         log_progress(f"round {number}, {side}: {results}")
+
     medians = {
         side: {
             stage: {name: round(median(result[stage][name] for result in results), 2) for name in results[0][stage]}
@@ -81,6 +83,7 @@ def run_round(options: argparse.Namespace, side: Side) -> dict[str, dict[str, fl
             if broker.url.startswith("null:"):
                 commits, confirmations, _ = collect_times(relay, None, writer)
                 return {"broker": latency_percentiles(commits, confirmations)}
+
             with start_child("consumer", broker.child_config(url)) as consumer:
                 commits, confirmations, arrivals = collect_times(relay, consumer, writer)
                 return {
@@ -116,6 +119,7 @@ def wait_for(relay: Child, consumer: Child | None, expected: int, timeout: float
             return int(confirmed)
         if time.monotonic() > deadline:
             raise RuntimeError(f"expected {expected} events, but {confirmed} were confirmed and {arrived} arrived")
+
         time.sleep(0.2)
 
 
@@ -136,11 +140,13 @@ def quantile(ordered: list[float], share: float) -> float:
 def format_table(summary: dict[str, Any]) -> str:
     if "writers" in summary:
         return wake_cost.format_table(summary)
+
     head = f"{summary['database']} -> {summary['broker']}, {summary['rate']}/s, ms"
     lines = [head, f"{'':8} {'':10} {'p50':>8} {'p99':>8}"]
     for side in SIDES:
         for stage, results in summary["milliseconds"][side].items():
             lines.append(f"{side:8} {stage:10} {results['p50']:>8.2f} {results['p99']:>8.2f}")
+
     ratios = (
         f"{stage} p50 {results['p50']:.2f} p99 {results['p99']:.2f}" for stage, results in summary["ratio"].items()
     )

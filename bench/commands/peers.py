@@ -57,6 +57,7 @@ def run(options: argparse.Namespace) -> Summary:
             summary |= compare_latency(options, broker)
         if "backlog" in options.cases:
             summary["backlog"] = compare_backlog(options, broker)
+
     return summary | {"machine": machine.facts()}
 
 
@@ -70,6 +71,7 @@ def compare_latency(options: argparse.Namespace, broker: str) -> Summary:
             on_mysql, on_postgres = (cases["sparse"]["median"][side.name] for side in (PILLARBOX_ON_MYSQL, PILLARBOX))
             cases["sparse"]["mysql_ratio"] = round(on_mysql["p50_ms"] / on_postgres["p50_ms"], 2)
             log_progress(f"sparse: {cases['sparse']['median']}")
+
         if "steady" in options.cases:
             # The order is never reversed, because a relay that had two turns in a row would not start from idle.
             on_postgres = [pipeline for pipeline in pipelines if pipeline.contender.server == "postgres"]
@@ -79,6 +81,7 @@ def compare_latency(options: argparse.Namespace, broker: str) -> Summary:
             ]
             cases["steady"] = {"seconds": options.steady_seconds} | summarize(rounds)
             log_progress(f"steady: {cases['steady']['median']}")
+
     return cases
 
 
@@ -91,6 +94,7 @@ def compare_backlog(options: argparse.Namespace, broker: str) -> Summary:
                 rate = backlogs[peer.name].sample_rate(settings, "quorum", options.qualifying_seconds)
                 qualifying.append({"name": peer.name, "settings": settings, "events_per_second": rate})
                 log_progress(f"qualifying: {qualifying[-1]}")
+
         best = max(qualifying, key=lambda entry: entry["events_per_second"])
         finalists = [(PILLARBOX.name, {}), (best["name"], best["settings"])]
         rounds: list[Round] = []
@@ -98,6 +102,7 @@ def compare_backlog(options: argparse.Namespace, broker: str) -> Summary:
             # Reading the messages takes about as long as publishing them, so the later rounds only count them.
             rounds.append({name: backlogs[name].drain(settings, read_messages=not rounds) for name, settings in order})
             log_progress(f"backlog: {rounds[-1]}")
+
         seconds = options.qualifying_seconds
         classic: list[Round] = [
             {
@@ -107,6 +112,7 @@ def compare_backlog(options: argparse.Namespace, broker: str) -> Summary:
             for order in _alternate(finalists, min(options.rounds, CLASSIC_ROUNDS))
         ]
         log_progress(f"classic queue: {classic}")
+
     return {"events": options.events, "qualifying": qualifying, "classic": summarize(classic)} | summarize(rounds)
 
 

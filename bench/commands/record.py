@@ -39,12 +39,14 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
     """Run each benchmark in a separate process. A failure does not stop the remaining ones."""
     if not _is_source_unchanged_since("HEAD"):
         raise SystemExit("src has uncommitted changes. Commit them, so that the results can name their commit.")
+
     if options.names:
         chosen = [benchmark for benchmark in RUNS if benchmark.name.startswith(tuple(options.names))]
         if not chosen:
             raise SystemExit(f"No run has such a name. The names are: {', '.join(entry.name for entry in RUNS)}")
     else:
         chosen = [benchmark for benchmark in RUNS if not _is_current(benchmark)]
+
     log_progress(f"{len(chosen)} runs, about {sum(benchmark.seconds for benchmark in chosen) / 60:.0f} minutes")
     outcomes = {}
     for needs_connect, group in groupby(chosen, key=lambda benchmark: benchmark.needs_kafka_connect):
@@ -55,12 +57,15 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
             except (ServiceError, RuntimeError) as error:
                 outcomes |= {benchmark.name: f"FAILED to start Kafka Connect: {error}" for benchmark in group}
                 continue
+
             for benchmark in group:
                 outcomes[benchmark.name] = record_result(benchmark)
                 log_progress(f"== {benchmark.name}: {outcomes[benchmark.name]}")
+
     summary = {"bench": "record", "outcomes": outcomes}
     if any(outcome.startswith("FAILED") for outcome in outcomes.values()):
         raise SystemExit(format_table(summary))
+
     return summary
 
 
@@ -70,15 +75,18 @@ def record_result(benchmark: Run) -> str:
     started_at = time.monotonic()
     while (busy := machine.busy(1.0)) > MAX_IDLE_UTILIZATION and time.monotonic() < started_at + IDLE_TIMEOUT:
         log_progress(f"waiting, because the CPU is {busy:.0%} busy")
+
     command = [sys.executable, "-m", "bench", *benchmark.arguments.split(), "--json"]
     process = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False, cwd=CHECKOUT)
     duration = f"{time.monotonic() - started_at:.0f} s (estimate: {benchmark.seconds} s)"
     if process.returncode:
         return f"FAILED after {duration}"
+
     summary = json.loads(process.stdout)
     summary["commit"] = _git("rev-parse", "--short=8", "HEAD").stdout.strip()
     if summary["bench"] in ("history", "week"):  # They check the CPU again after they have filled the tables.
         busy = summary["machine"]["busy_before"]
+
     summary["machine"]["busy_before"] = busy
     (RESULTS / f"{benchmark.name}.json").write_text(json.dumps(summary, indent=1) + "\n")
     return duration if busy <= MAX_IDLE_UTILIZATION else f"{duration}, but the CPU was {busy:.0%} BUSY"

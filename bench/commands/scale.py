@@ -104,10 +104,12 @@ def measure_setup(setup: Setup, counts: Sequence[int], options: argparse.Namespa
             steps.append({"rate": rate, "connections": service.count_connections()})
             ideal = min(WORKERS * count, options.keys) / options.sleep
             log_progress(f"{setup.label}, {count} processes: {steps[-1]}, {rate / ideal:.2f} of the ideal rate")
+
         if service.query("SELECT count(*) FROM effect") > service.orders / 2:
             raise RuntimeError("Some partitions may have run out of events. Use more --events.")
         if not setup.competing:
             service.check_order(options.sleep)
+
     return steps
 
 

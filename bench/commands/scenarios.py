@@ -72,7 +72,8 @@ class Application:
 
 def measure_recovery(app: Application, seconds: float) -> Figures:
     """The called service is down, while two events per second arrive. They keep arriving afterwards."""
-    count, back_at = int(2 * seconds), time.monotonic() + seconds
+    count = int(2 * seconds)
+    back_at = time.monotonic() + seconds
     app.send_steadily("backlog", count, 0.5, fails_until=back_at)
 
     def send_new_event() -> None:
@@ -107,7 +108,8 @@ def _measure_healthy_events(app: Application, seconds: float) -> Figures:
 
 def measure_round_trips(app: Application, seconds: float) -> Figures:
     """Count the round trips of the relay and three consumers, at 9.3 events per second (800,000 a day)."""
-    count, before = int(9.3 * seconds), app.round_trips.value
+    count = int(9.3 * seconds)
+    before = app.round_trips.value
     app.send_steadily("order", count, 1 / 9.3)
     app.wait_for_calls("order", 3 * count)
     return {"round_trips_per_event": (app.round_trips.value - before) / count}
@@ -115,13 +117,16 @@ def measure_round_trips(app: Application, seconds: float) -> Figures:
 
 def measure_one_key(app: Application, seconds: float) -> Figures:
     """Handle backlogs of one key, until they have taken at least ``seconds`` together."""
-    events, elapsed = 0, 0.0
+    events = 0
+    elapsed = 0.0
     while elapsed < seconds:
-        count, label = max(10, int(30 * seconds)), f"backlog {time.monotonic()}"
+        count = max(10, int(30 * seconds))
+        label = f"backlog {time.monotonic()}"
         app.send(label, ["one"] * count)
         calls = app.wait_for_calls(label, count)
         events += count - 1
         elapsed += calls[-1].started_at - calls[0].started_at
+
     return {"events_per_second": events / elapsed}
 
 
@@ -147,10 +152,12 @@ SCENARIOS = {
 @contextmanager
 def start_application(scenario: Scenario, python: str) -> Iterator[Application]:
     with ExitStack() as stack:
-        url, round_trips = stack.enter_context(fresh_database("postgres")), multiprocessing.RawValue(ctypes.c_int64)
+        url = stack.enter_context(fresh_database("postgres"))
+        round_trips = multiprocessing.RawValue(ctypes.c_int64)
         writer = stack.enter_context(start_child("scenario", {"database": url}, python=python))
         if scenario.delay_ms is not None:
             url = stack.enter_context(delayed(url, scenario.delay_ms, round_trips))
+
         log = stack.enter_context(NamedTemporaryFile(prefix="pillarbox-bench-")).name
         config = {"database": url, "log": log, "consumers": scenario.consumers}
         stack.enter_context(start_child("scenario", config, python=python))
@@ -181,6 +188,7 @@ def run(options: argparse.Namespace) -> Summary:
         for name, app in apps * scenario.rounds:
             for figure, value in scenario.measure(app, seconds).items():
                 rounds.setdefault(f"{name}: {figure}", []).append(round(value, 3))
+
     return {
         "bench": "scenarios",
         "scenario": options.scenario,

@@ -47,11 +47,13 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
         for url in urls:
             install_tables(url)
             bulk(url, BulkSpec(0, _EVENTS_PER_SHARD, broker.destination, 300))
+
         log_progress(f"{len(urls)} outboxes are ready")
         cases = {"one": urls[:1], "all": urls}
         _time_status(urls[:1], broker)  # The first run compiles the modules.
         rounds = [{name: _time_status(case, broker) for name, case in cases.items()} for _ in range(options.rounds)]
         relay = {name: _measure_relay(case, broker) for name, case in cases.items()}
+
     seconds = {name: round(statistics.median(times[name] for times in rounds), 3) for name in cases}
     relay["each additional"] = {
         name: round((relay["all"][name] - value) / (len(urls) - 1), 2) for name, value in relay["one"].items()
@@ -92,7 +94,9 @@ def _measure_relay(urls: Sequence[str], broker: Broker) -> dict[str, float]:
             while (arrived := broker.arrived()) < _EVENTS_PER_SHARD * len(urls):
                 if time.monotonic() > deadline or relay.poll() is not None:
                     raise RuntimeError(f"the relay published only {arrived} events")
+
                 time.sleep(0.2)
+
             time.sleep(2)  # Let the relay become idle.
             status = dict(line.split(":", 1) for line in Path(f"/proc/{relay.pid}/status").read_text().splitlines())
             return {

@@ -68,9 +68,12 @@ def run(options: argparse.Namespace) -> Summary:
                     summary[case] = measure_disk(engine, options.stored)
                 else:
                     summary[case] = measure_traffic(engine, options.events, with_session=case == "session")
+
                 summary["versions"] = {options.database: ".".join(map(str, engine.dialect.server_version_info or ()))}
                 engine.dispose()
+
             access.wait_for_removals()  # Dropping the database must not count towards the next case.
+
     return summary | {"machine": machine.facts()}
 
 
@@ -80,12 +83,14 @@ def measure_traffic(engine: Engine, events: int, *, with_session: bool) -> dict[
     def handle(event: Received[dict[str, str]]) -> None: ...
     def handle_in_session(event: Received[dict[str, str]], session: Session) -> None: ...
 
-    url, round_trips = engine.url.render_as_string(hide_password=False), multiprocessing.RawValue(c_int64)
+    url = engine.url.render_as_string(hide_password=False)
+    round_trips = multiprocessing.RawValue(c_int64)
     with delayed(url, 0, round_trips) as counted_url:
         pillarbox = Pillarbox(counted_url, broker="database", run_relay=True, run_consumers=True)
         consumers = [pillarbox.consumer(name, sources=["orders"]) for name in CONSUMERS]
         for consumer in consumers:
             consumer.on("order.placed")(handle_in_session if with_session else handle)
+
         with pillarbox.running():
             _add_events(engine, 1)
             wait_until(lambda: all(consumer.stats.applied for consumer in consumers), 60)
@@ -94,17 +99,21 @@ def measure_traffic(engine: Engine, events: int, *, with_session: bool) -> dict[
             for number in range(events):
                 time.sleep(max(0.0, started_at + number / RATE - time.monotonic()))
                 _add_events(engine, 1)
+
             wait_until(lambda: all(consumer.stats.applied > events for consumer in consumers), 60)
             trips = round_trips.value
+
     engine.dispose()
     for options in ((), ("--part", "inbox", "--force")):
         command = [sys.executable, "-m", "pillarbox", "prune", "--database", url, "--keep", "0s", *options]
         subprocess.run(command, check=True, capture_output=True, timeout=120)
+
     with engine.connect() as connection:
         if connection.scalar(
             text("SELECT COUNT(*) + (SELECT COUNT(*) FROM pillarbox_inbox_event) FROM pillarbox_broker_message")
         ):
             raise RuntimeError("Pruning left rows behind, so the counts would be too low.")
+
     time.sleep(1)
     counts = difference(_read_counters(engine), before) | {"round_trips": trips}
     return {name: round(count / events, 1) for name, count in counts.items()}
@@ -117,6 +126,7 @@ def measure_disk(engine: Engine, events: int) -> dict[str, int]:
         with engine.begin() as connection:
             for consumer in CONSUMERS:
                 insert_records(connection, consumer, event_ids)
+
     relay_for(engine, "database").run(until_empty=True)
     sizes = {part: sum(_read_size(engine, table) for table in tables) / events for part, tables in TABLES.items()}
     sizes["inbox"] /= len(CONSUMERS)
@@ -147,6 +157,7 @@ def _read_counters(engine: Engine) -> dict[str, int]:
             rows = sum(int(status[f"Innodb_rows_{verb}"]) for verb in ("inserted", "updated", "deleted"))
             log_bytes = sum(log[1] for log in query("SHOW BINARY LOGS"))
             commits = query("SELECT @@gtid_executed").scalar_one().rpartition("-")[2]
+
     return {"rows": int(rows), "log_bytes": int(log_bytes), "write_transactions": int(commits)}
 
 
@@ -154,6 +165,7 @@ def _read_size(engine: Engine, table: str) -> int:
     with engine.connect() as connection:
         if engine.dialect.name == "postgresql":
             return int(connection.scalar(text(f"SELECT pg_total_relation_size('{table}')")))
+
         connection.exec_driver_sql(f"ANALYZE TABLE {table}")
         # The size of the file would include megabytes that InnoDB has only reserved.
         sql = (

@@ -83,10 +83,12 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
             warm_up = SideRunner(argparse.Namespace(**vars(options) | sizes), broker, runner.connect)
             for side in (side for side in DEBEZIUM if side in sides):
                 log_progress(f"warm-up, {side}: {warm_up.measure(side)}")
+
         for number in range(options.rounds):
             for side in (sides * 2)[number % len(sides) :][: len(sides)]:
                 rounds[side].append(runner.measure(side))
                 log_progress(f"{time.strftime('%X')} round {number + 1}, {side}: {rounds[side][-1]}")
+
     parameters = {
         name: getattr(options, name)
         for name in ("events", "rate", "seconds", "rounds", "partitions", "replicas", "per_transaction")
@@ -104,7 +106,8 @@ class SideRunner:
 
     def measure(self, side: str) -> Figures:
         """Measure one side. Raise RuntimeError unless every backlog event arrives exactly once."""
-        options, broker = self.options, self.broker
+        options = self.options
+        broker = self.broker
         with fresh_database(options.database) as url, ExitStack() as stack:
             install_tables(url)
             pace = {"rate": options.rate, "seconds": options.seconds + WARM_UP}
@@ -115,15 +118,18 @@ class SideRunner:
                 if side == "direct":
                     writers.receive(60)
                     return self._measure_latency(writers, url)
+
             if side in DEBEZIUM:
                 sender = stack.enter_context(debezium(self.connect, url, broker, side=side))
             else:
                 sender = stack.enter_context(child_sender(side, url, broker))
+
             backlog = {"in_binary_log": side in DEBEZIUM, "chunk": options.per_transaction, "after": WARM_UP_EVENTS}
             events = options.events // 4 if side == "untuned" else options.events
             bulk(url, BulkSpec(0, events, broker.destination, **backlog))
             if writers is None:
                 return self._drain(sender, url, events)
+
             writers.receive(60)
             return self._drain(sender, url, events) | self._measure_latency(writers, url)
 
@@ -131,7 +137,8 @@ class SideRunner:
         broker = self.broker
         assert broker.arrived is not None
         at_topic = self.options.broker == "kafka"
-        initial_count, beginning = broker.arrived(), current_end_offsets(broker) if at_topic else []
+        initial_count = broker.arrived()
+        beginning = current_end_offsets(broker) if at_topic else []
         workers = {"sender": sender.pids, "database": cpu.server_pids(url), "broker": cpu.server_pids(broker.url)}
         before = {name: cpu.cpu_seconds(pids) for name, pids in workers.items() if pids}
         sender.start()
@@ -140,12 +147,16 @@ class SideRunner:
         spent = {name: cpu.cpu_seconds(workers[name]) - seconds for name, seconds in before.items()}
         if at_topic:
             result = read_topic_stats(broker, beginning)
-            rate, counts = result.rate, {result.records, result.events}
+            rate = result.rate
+            counts = {result.records, result.events}
         else:
             assert sender.confirmed_rate is not None
-            rate, counts = sender.confirmed_rate(), {broker.arrived() - initial_count}
+            rate = sender.confirmed_rate()
+            counts = {broker.arrived() - initial_count}
+
         if counts != {events}:
             raise RuntimeError(f"expected {events} messages, but counted {counts}")
+
         costs = {f"{name}_cpu_us": round(seconds / events * 1e6, 1) for name, seconds in spent.items()}
         return {"events_per_second": round(rate), **costs}
 
@@ -155,9 +166,11 @@ class SideRunner:
             wait_for_count(lambda: consumer.request("state"), len(commits))
             measured = commits[int(WARM_UP * self.options.rate) :]
             result = latency_percentiles(measured, consumer.end())
+
         written = round(len(measured) / (measured[-1][1] - measured[0][1]) * 1e9)
         if written < MIN_RATE_SHARE * self.options.rate:
             raise RuntimeError(f"the writers reached only {written} of {self.options.rate} events/s; lower --rate")
+
         return {"p50_ms": result["p50"], "p99_ms": result["p99"], "written_per_second": written}
 
 

@@ -68,6 +68,7 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
     starting = Semaphore(2)
     with ThreadPoolExecutor(MAX_CONCURRENT_ROUNDS) as pool:
         futures = {case: [pool.submit(run_round, case, starting) for _ in range(options.rounds)] for case in cases}
+
     seconds = {case: [future.result() for future in rounds] for case, rounds in futures.items()}
     results: list[dict[str, Any]] = [
         {**case._asdict(), "median_seconds": statistics.median(values), "seconds": values}
@@ -104,16 +105,20 @@ def run_round(case: Case, starting: AbstractContextManager[object]) -> float:
                 _freeze_in_transaction(relays[victim], engine)
             else:
                 relays[victim].send_signal(signal.SIGSTOP if case.fault == "freeze" else signal.SIGKILL)
+
             started_at = time.monotonic()
             _add_events(engine)
             if case.fault == "restart":
                 stack.enter_context(_process(command))
                 _wait(lambda: _scalar(engine, "SELECT COUNT(*) FROM pillarbox_relay") == 2)
                 started_at = time.monotonic()
+
             if case.fault in SHORT_FAULTS:  # Starting another round now would take CPU time from the measurement.
                 _wait(lambda: _is_published(engine))
+
         _wait(lambda: _is_published(engine))
         seconds = round(time.monotonic() - started_at, 2)
+
     log_progress(f"{case.database}, {case.fault}: {seconds} s")
     return seconds
 
@@ -139,9 +144,11 @@ def _freeze_in_transaction(relay: subprocess.Popen[bytes], engine: Engine) -> No
             time.sleep(1.5)
             relay.send_signal(signal.SIGSTOP)
             os.waitpid(relay.pid, os.WUNTRACED)
+
         time.sleep(0.1)
         if _scalar(engine, f"{lock} SKIP LOCKED") is None:
             return True
+
         relay.send_signal(signal.SIGCONT)
         return False
 
@@ -149,7 +156,8 @@ def _freeze_in_transaction(relay: subprocess.Popen[bytes], engine: Engine) -> No
 
 
 def _add_events(engine: Engine, *, scheduled: bool = False) -> None:
-    outbox, available_at = Outbox(), datetime.now(UTC) + timedelta(seconds=0.5) if scheduled else None
+    outbox = Outbox()
+    available_at = datetime.now(UTC) + timedelta(seconds=0.5) if scheduled else None
     with engine.begin() as connection:
         for key in range(KEYS):
             event: Event[dict[str, str]] = Event({}, type="order.created", aggregate=("order", key))

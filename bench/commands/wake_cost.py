@@ -23,6 +23,7 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
         for side in sorted(rates, reverse=bool(number % 2)):
             rates[side].append(run_round(options, wake=side == "with"))
             log_progress(f"round {number + 1}, {side} waking: {rates[side][-1]} commits/s")
+
     return {
         "bench": "wake-cost",
         **describe_servers(options.database, options.broker),
@@ -46,6 +47,7 @@ def run_round(options: argparse.Namespace, *, wake: bool) -> float:
         ]
         with ThreadPoolExecutor(len(children)) as pool:
             commits = sum(pool.map(lambda child: len(child.request("go", options.seconds + 60)), children))
+
     return float(round(commits / options.seconds, 1))
 
 

@@ -74,6 +74,7 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
         broker = Broker("database", "bench", None)
         if options.broker != "database":
             broker = stack.enter_context(fresh_broker(options.broker))
+
         pillarbox.install(url)
         connection = stack.enter_context(create_engine(url, poolclass=NullPool).connect())
         bulk(url, BulkSpec(0, options.events, broker.destination))
@@ -83,6 +84,7 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
         variables = {"PILLARBOX_DATABASE": url, "PILLARBOX_BROKER": broker.url, "BENCH_DESTINATION": broker.destination}
         benchmark = Benchmark(options, connection, variables)
         results = {framework: benchmark.measure_framework(framework) for framework in options.frameworks}
+
     return {
         "bench": "web",
         **describe_servers("postgres", options.broker),
@@ -113,6 +115,7 @@ class Benchmark:
                 for variant in reversed(rounds) if number % 2 else rounds:
                     rounds[variant].append(self._measure_variant(port, variant, seed=number))
                     log_progress(f"{framework}, {variant}: {summarize(rounds[variant][-1:])}")
+
         return {
             variant: {**summarize(results), "rounds": [summarize([result]) for result in results]}
             for variant, results in rounds.items()
@@ -124,20 +127,26 @@ class Benchmark:
         if load == "backlog":
             self.connection.execute(text("INSERT INTO pillarbox_ready SELECT * FROM backlog"))
             self.connection.execute(text("UPDATE pillarbox_partition SET low_watermark = 0"))
+
         with ExitStack() as stack:
             if relay == "separate":
                 stack.enter_context(self._running("pillarbox relay"))
             elif relay == "embedded":
                 post(port, "/relay/start")
                 stack.callback(post, port, "/relay/stop")
+
             post(port, "/orders")
             wait_until(lambda: relay == "none" or self._count_published(), 60)
             send_requests(port, self.options.requests, self.options.warm_up, seed)
-            before, started_at = self._count_published(), time.monotonic()
+            before = self._count_published()
+            started_at = time.monotonic()
             latencies = send_requests(port, self.options.requests, self.options.seconds, seed)
-            seconds, published = time.monotonic() - started_at, self._count_published()
+            seconds = time.monotonic() - started_at
+            published = self._count_published()
+
         if load == "backlog" and published >= self.options.events:
             raise RuntimeError("the backlog did not last for the whole measurement; increase --events")
+
         event_latency = self.connection.scalar(_SELECT_EVENT_LATENCY) if load == "steady" else None
         return Round(latencies, (published - before) / seconds, event_latency or 0.0)
 
@@ -172,11 +181,14 @@ def send_requests(port: int, rate: float, seconds: float, seed: int) -> list[flo
         post(port, "/orders")
         return (time.monotonic() - due_at) * 1000
 
-    rng, now, futures = random.Random(seed), time.monotonic(), []
+    rng = random.Random(seed)
+    now = time.monotonic()
+    futures = []
     with ThreadPoolExecutor(32) as clients:
         for due_at in [now + (number + rng.random()) / rate for number in range(round(rate * seconds))]:
             time.sleep(max(0.0, due_at - time.monotonic()))
             futures.append(clients.submit(place_order, due_at))
+
     return [future.result() for future in futures]
 
 

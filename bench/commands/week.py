@@ -68,6 +68,7 @@ def run(options: argparse.Namespace) -> Summary:
 
     for orders in (PRUNED_ORDERS, options.events):
         _administer(found.url, f"DROP DATABASE {_database_name(orders)}")
+
     return summary | {"versions": {options.database: found.version}, "machine": machine.facts() | {"busy_before": busy}}
 
 

@@ -112,7 +112,8 @@ def run_round(options: argparse.Namespace) -> tuple[Durations, Durations]:
     with fresh_database(options.database) as direct_url, delayed(direct_url, options.delay) as url:
         install_tables(direct_url)
         create = sqlite_engine if make_url(url).get_backend_name() == "sqlite" else create_engine
-        plain_engine, outbox_engine = create(url), create(url)
+        plain_engine = create(url)
+        outbox_engine = create(url)
         try:
             _fill(plain_engine)
             return measure(plain_engine, outbox_engine, options)
@@ -123,29 +124,34 @@ def run_round(options: argparse.Namespace) -> tuple[Durations, Durations]:
 
 def measure(plain_engine: Engine, outbox_engine: Engine, options: argparse.Namespace) -> tuple[Durations, Durations]:
     """Return the elapsed time and the CPU time of each transaction. The first tenth is dropped as warm-up."""
-    outbox, payload = Outbox(bind=outbox_engine), {"text": "x" * max(0, options.payload - 11)}
+    outbox = Outbox(bind=outbox_engine)
+    payload = {"text": "x" * max(0, options.payload - 11)}
     plain_insert = with_paramstyle(
         "INSERT INTO pillarbox_event (event_id, event_type, schema_version, aggregate_type, aggregate_id, event_key,"
         " occurred_at, headers, content_type, payload, destination, routing_key, more_destinations, recorded_at)"
         " VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
         plain_engine.dialect.paramstyle,
     )
-    at, body = "2026-01-01 00:00:00", b"x" * options.payload
+    at = "2026-01-01 00:00:00"
+    body = b"x" * options.payload
     row = ("order.created", 1, "order", "1", "1", at, None, "application/json", body, "orders", None, None, at)
     seconds: Durations = {kind: [] for kind in KINDS}
     cpu_seconds: Durations = {kind: [] for kind in KINDS}
     turns = [kind for _ in range(options.transactions) for kind in random.sample(KINDS, len(KINDS))]
     for number, kind in enumerate(turns):
-        start, cpu_start = time.perf_counter(), time.thread_time()
+        start = time.perf_counter()
+        cpu_start = time.thread_time()
         with Session(outbox_engine if kind in ("listeners", "with") else plain_engine) as session, session.begin():
             run_business_statements(session, number)
             if kind == "with":
                 outbox.add(session, Event(payload, type="order.created", aggregate=("order", number)), to="orders")
             elif kind == "insert":
                 session.connection().exec_driver_sql(plain_insert, (f"{number:036d}", *row))
+
         if number >= len(turns) // 10:
             seconds[kind].append(time.perf_counter() - start)
             cpu_seconds[kind].append(time.thread_time() - cpu_start)
+
     return seconds, cpu_seconds
 
 
@@ -169,6 +175,8 @@ def _fill(engine: Engine) -> None:
 
 def format_table(summary: dict[str, Any]) -> str:
     head = f"five statements and a commit on {summary['database']}, {summary['delay_ms']:g} ms of network delay"
-    p50, p99, cpu = summary["p50_microseconds"], summary["p99_microseconds"], summary["cpu_microseconds"]
+    p50 = summary["p50_microseconds"]
+    p99 = summary["p99_microseconds"]
+    cpu = summary["cpu_microseconds"]
     lines = [f"{kind:9} p50 {p50[kind]:>7,} us   p99 {p99[kind]:>7,} us   CPU {cpu[kind]:>6,} us" for kind in KINDS]
     return "\n".join([head, *lines, f"ratio {summary['ratio']:.2f}"])

@@ -58,7 +58,8 @@ class Pipeline:
 
         If a backlog ends too early, another one follows. Discarding such a round would discard the fastest rounds.
         """
-        events, elapsed = 0, 0.0
+        events = 0
+        elapsed = 0.0
         while elapsed < seconds:
             count = max(MIN_BACKLOG, int(self.rate * (1.1 * seconds - elapsed)))
             elapsed += self.send(count)
@@ -99,16 +100,19 @@ class Pipeline:
 def start_pipeline(contender: Contender, case: Case) -> Iterator[Pipeline]:
     """Yield a pipeline with a new database. Its worker may still be starting."""
     with ExitStack() as stack:
-        url, queue = stack.enter_context(fresh_database("postgres")), unique("handlers")
+        url = stack.enter_context(fresh_database("postgres"))
+        queue = unique("handlers")
         libpq_url = make_url(url).set(drivername="postgresql").render_as_string(hide_password=False)
         with psycopg.connect(libpq_url) as connection:
             connection.execute("CREATE TABLE effect (number bigint)")
             connection.execute('CREATE TABLE inbox (event_id text COLLATE "C" PRIMARY KEY, applied_at timestamptz)')
+
         if contender == CELERY:
             url = find_server("redis").url
             stack.callback(_delete_keys, url, prefix=queue)
         elif contender.is_peer:
             url = libpq_url
+
         log = stack.enter_context(NamedTemporaryFile(prefix="pillarbox-bench-")).name
         settings = Worker(
             database=stack.enter_context(delayed(url, case.delay_ms)),
@@ -129,6 +133,7 @@ def start_pipeline(contender: Contender, case: Case) -> Iterator[Pipeline]:
         worker = stack.enter_context(start_child("peer", config | {"worker": settings}, python=python))
         if contender == CELERY:
             stack.callback(worker.terminate)  # Killing the worker would leave its child processes running.
+
         yield Pipeline(contender, writer, libpq_url, Path(log))
 
 

@@ -31,7 +31,8 @@ async def open_writer(database: str, queue: str) -> Write:
 
 
 def run_worker(worker: Worker) -> None:
-    app, record = _create_app(worker.database, worker.queue), worker.open_log()
+    app = _create_app(worker.database, worker.queue)
+    record = worker.open_log()
 
     @app.task(name="handle")
     def handle(payload: dict[str, Any]) -> None:

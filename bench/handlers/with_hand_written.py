@@ -41,6 +41,7 @@ async def open_writer(database: str, queue: str) -> Write:
             with cursor.copy("COPY message FROM STDIN") as copy:
                 for number in numbers:
                     copy.write_row((number, key_of(number), json.dumps(payload_of(number))))
+
             cursor.execute("ANALYZE message")  # Otherwise the worker would keep its plan for an empty table.
             cursor.execute("NOTIFY message")
 
@@ -67,7 +68,8 @@ def consume(database: str, handle: Handler) -> None:
     engine = create_engine(make_url(database).set(drivername="postgresql+psycopg"))
 
     def consume_share(share: int) -> None:
-        connection, position = engine.connect(), -1
+        connection = engine.connect()
+        position = -1
         driver: Any = connection.connection.driver_connection
         driver.execute("LISTEN message")
         driver.commit()
@@ -76,6 +78,7 @@ def consume(database: str, handle: Handler) -> None:
             driver.commit()
             for position, body in rows:
                 handle(connection, f"{position:036}", json.loads(body))  # The ID is as long as a UUID.
+
             if not rows:
                 list(driver.notifies(stop_after=1))
 

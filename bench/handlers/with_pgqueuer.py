@@ -59,6 +59,7 @@ async def _work(worker: Worker) -> None:
         async with AsyncSession(engine) as session, session.begin():  # It takes a connection at its first statement.
             if worker.reads:
                 await session.execute(QUERY)
+
             await wait()
             if not worker.has_inbox or await session.scalar(INBOX_STATEMENT, {"event_id": event_id}):
                 await session.execute(STATEMENT, {"number": number})
@@ -67,6 +68,7 @@ async def _work(worker: Worker) -> None:
         if not worker.has_inbox:
             await pool.execute(DRIVER_SQL, number)
             return
+
         async with pool.acquire() as connection, connection.transaction():
             if await connection.fetchval(INBOX_DRIVER_SQL, event_id):
                 await connection.execute(DRIVER_SQL, number)
@@ -80,6 +82,7 @@ async def _work(worker: Worker) -> None:
             await handle_with_connection(f"{job.id:036}", payload["number"])
         else:
             await wait()
+
         record(payload)
 
     await queuer.run()

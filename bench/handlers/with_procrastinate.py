@@ -31,7 +31,8 @@ async def open_writer(database: str, queue: str) -> Write:
 
 
 def run_worker(worker: Worker) -> None:
-    app, record = _create_app(worker.database), worker.open_log()
+    app = _create_app(worker.database)
+    record = worker.open_log()
 
     @app.task(name=worker.queue)
     def handle(payload: dict[str, Any]) -> None:

@@ -53,14 +53,17 @@ class Backlog:
                 _wait_for_messages(queue, self.events)
                 ended = _wait_until_recorded(connection, copy.contender)
                 cpu = cpu_seconds([relay.pid]) - cpu_before
+
             if (count := queue.length()) != self.events:
                 raise RuntimeError(f"{copy.contender.name} published {count} messages for {self.events} events")
+
             figures = {
                 "events_per_second": round((self.events - first_count) / (ended - began)),
                 "cpu_microseconds_per_event": round(cpu / self.events * 1e6, 1),
             }
             if read_messages:
                 figures["reordered"] = count_reordered(queue.receive(range(self.events)))
+
             return figures
 
     @contextmanager
@@ -98,12 +101,16 @@ def _connect(database: str) -> Connection:
 
 def _wait_for_messages(queue: Queue, expected: int, deadline: float = math.inf) -> tuple[float, int]:
     """Wait for ``expected`` messages or the deadline. Return the time and the length of the queue."""
-    count, grew_at = 0, time.monotonic()
+    count = 0
+    grew_at = time.monotonic()
     while True:
         time.sleep(COUNT_INTERVAL)
-        previous, count, now = count, queue.length(), time.monotonic()
+        previous = count
+        count = queue.length()
+        now = time.monotonic()
         if count >= expected or now >= deadline:
             return now, count
+
         if count > previous:
             grew_at = now
         elif now > grew_at + SILENCE_TIMEOUT:

@@ -81,7 +81,8 @@ PEERS = (
 
 def install_peers() -> dict[str, str]:
     """Create the peers' virtual environment unless it matches the lock file. Return the versions by package."""
-    locked, installed = LOCK_FILE.read_text(), ENVIRONMENT / LOCK_FILE.name
+    locked = LOCK_FILE.read_text()
+    installed = ENVIRONMENT / LOCK_FILE.name
     if not installed.exists() or installed.read_text() != locked:
         log_progress(f"installing the peers into {ENVIRONMENT}")
         venv.create(ENVIRONMENT, clear=True, symlinks=True)
@@ -91,6 +92,7 @@ def install_peers() -> dict[str, str]:
         # A test may have replaced sys.stderr with an object that has no file descriptor.
         subprocess.run([*pip, *options], stdout=sys.__stderr__, check=True, timeout=INSTALL_TIMEOUT)
         installed.write_text(locked)
+
     return dict(re.findall(r"^([\w-]+)==(\S+)", locked, re.MULTILINE))
 
 
@@ -111,7 +113,8 @@ class Installation:
         return self._start({"broker": broker, "settings": settings})
 
     def _start(self, role_config: dict[str, Any]) -> AbstractContextManager[Child]:
-        is_peer, url = self.contender.is_peer, make_url(self.database)
+        is_peer = self.contender.is_peer
+        url = make_url(self.database)
         config = {
             "module": f"bench.peers.with_{self.contender.package.replace('-', '_')}",
             "is_peer": is_peer,

@@ -54,6 +54,7 @@ class Pipeline:
             time.sleep(_SUBSCRIBE_PAUSE)
             times = self.writer.request((numbers[0], count, 1, 1 / STEADY_RATE), SILENCE_TIMEOUT + count / 20)
             arrivals = receiving.result()
+
         return [
             Latency((arrivals[number] - committed) * 1000, (arrivals[number] - began) * 1000)
             for number, (began, committed) in zip(numbers, times, strict=True)
@@ -70,9 +71,11 @@ def start_pipelines(contenders: Sequence[Contender], broker: str) -> Iterator[li
             queue = stack.enter_context(fresh_queue(broker, installation.queue, "classic"))
             pipelines.append(Pipeline(contender, stack.enter_context(installation.start_writer()), queue))
             stack.enter_context(installation.start_relay(broker, {}))
+
         for pipeline in pipelines:
             pipeline.send(1)
             pipeline.send(20)
+
         time.sleep(SPARSE_INTERVAL)
         yield pipelines
 

@@ -57,9 +57,11 @@ def read_figures(case: Summary, metric: str) -> dict[str, Figure]:
 
 def rows(summary: Summary) -> Iterator[Row]:
     """Yield the rows of a table with one column per library."""
-    names, backlog = [PILLARBOX.name, *summary["peers"]], summary["backlog"]
+    names = [PILLARBOX.name, *summary["peers"]]
+    backlog = summary["backlog"]
     for (case, metric), label in LATENCIES.items():
         yield f"{label}, ms", *format_contenders(read_figures(summary[case], metric), names, is_rate=False)
+
     rates = {name: Figure(rate) for name, rate in _backlog_rates(backlog).items()}
     rates |= read_figures(backlog, "events_per_second")
     label = f"Backlog of {backlog['events']:,} to a quorum queue, events/s"
@@ -70,7 +72,8 @@ def rows(summary: Summary) -> Iterator[Row]:
 
 def describe_run(summary: Summary) -> str:
     """Return paragraphs with the ratios and the conditions of the run."""
-    backlog, steady = summary["backlog"], summary["steady"]
+    backlog = summary["backlog"]
+    steady = summary["steady"]
     finalist = next(name for name in backlog["median"] if name != PILLARBOX.name)
     sparse_p50, steady_p50, steady_p99 = (summary[case]["ratio"][figure] for case, figure in LATENCIES)
     reordered = {name: figures["reordered"] for name, figures in backlog["median"].items()}

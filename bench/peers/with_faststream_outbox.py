@@ -29,7 +29,8 @@ async def install(database: str) -> None:
 
 async def open_writer(database: str, queue: str) -> Write:
     engine = _create_engine(database)
-    outbox, sessions = OutboxBroker(engine, outbox_table=TABLE), async_sessionmaker(engine)
+    outbox = OutboxBroker(engine, outbox_table=TABLE)
+    sessions = async_sessionmaker(engine)
 
     async def write(numbers: range) -> None:
         async with sessions() as session, session.begin():

@@ -23,6 +23,7 @@ def main(config: ChildConfig) -> None:
     reply("ready")
     for _ in parent_requests():
         reply(len(arrivals))
+
     stop.set()
     thread.join(10)
     reply(arrivals)
@@ -39,6 +40,7 @@ def _kafka(config: ChildConfig, arrivals: Arrivals, ready: threading.Event, stop
     partitions = [TopicPartition(topic, n) for n in consumer.list_topics(topic, timeout=10).topics[topic].partitions]
     for partition in partitions:
         partition.offset = consumer.get_watermark_offsets(partition, timeout=10)[1]
+
     consumer.assign(partitions)
     consumer.poll(0.2)
     ready.set()
@@ -47,6 +49,7 @@ def _kafka(config: ChildConfig, arrivals: Arrivals, ready: threading.Event, stop
             if message is not None and message.error() is None:
                 headers: Any = dict(message.headers() or ())
                 arrivals.append((headers["id"].decode(), time.time_ns()))
+
     consumer.close()
 
 
@@ -65,4 +68,5 @@ def _rabbitmq(config: ChildConfig, arrivals: Arrivals, ready: threading.Event, s
     ready.set()
     while not stop.is_set():
         connection.process_data_events(0.1)
+
     connection.close()

@@ -35,12 +35,15 @@ def run_job(job: Job) -> Figures:
         from bench.raw import run
     else:
         from bench.product import run
+
     if job.traced:
         _enable_tracing()
+
     watch = Stopwatch()
     if not job.profile:
         run(job, watch)
         return replace(watch.figures(), rss_mib=rss_mib(peak=True))
+
     profiler = cProfile.Profile()
     profiler.runcall(run, job, watch)
     text = io.StringIO()
@@ -56,7 +59,8 @@ def _enable_tracing() -> None:
 
     from pillarbox.core.tracing import spans
 
-    provider, exporter = TracerProvider(), ConsoleSpanExporter(out=io.StringIO(), formatter=lambda s: s.to_json(None))
+    provider = TracerProvider()
+    exporter = ConsoleSpanExporter(out=io.StringIO(), formatter=lambda s: s.to_json(None))
     provider.add_span_processor(BatchSpanProcessor(exporter, schedule_delay_millis=100))
     set_tracer_provider(provider)
     spans.tracer()  # Keep one-time initialization out of the per-event cost.

@@ -20,6 +20,7 @@ def main(config: ChildConfig) -> None:
         import uvloop
 
         run = uvloop.run
+
     if "worker" in config:
         reply("started")
         library.run_worker(Worker(*config["worker"]))
@@ -43,11 +44,14 @@ async def write_on_request(library: ModuleType, config: ChildConfig) -> None:
     write = await library.open_writer(config["database"], config["queue"])
     reply("ready")
     for first, count, per_transaction, interval in parent_requests():
-        numbers, times, start = range(first, first + count), [], time.monotonic()
+        numbers = range(first, first + count)
+        times = []
+        start = time.monotonic()
         for index, offset in enumerate(range(0, count, per_transaction)):
             await asyncio.sleep(max(0.0, start + index * interval - time.monotonic()))
             began = time.monotonic()
             await write(numbers[offset : offset + per_transaction])
             times.append((began, time.monotonic()))
+
         await asyncio.sleep(0.05)  # Keep the reply from competing for the CPU with the last event.
         reply(times)

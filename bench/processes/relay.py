@@ -51,7 +51,8 @@ def run_product(config: ChildConfig) -> None:
     settings = RelaySettings(batch=config.get("batch", 1000))
     confirmed = Confirmations(record_times=config.get("record_times", False))
     publisher = watched(open_publisher(config["broker"], settings.broker_timeout), on_outcomes=confirmed.on_outcomes)
-    relay_id, wake = config.get("relay_id", RELAY_ID), config.get("wake", True)
+    relay_id = config.get("relay_id", RELAY_ID)
+    wake = config.get("wake", True)
     relay = make_relay(config["database"], publisher, settings, relay_id=relay_id, wake=wake)
     gc.freeze()
     thread = threading.Thread(target=relay.run, daemon=True)
@@ -59,6 +60,7 @@ def run_product(config: ChildConfig) -> None:
     reply("ready")
     for _ in parent_requests():
         reply(_state(relay.stats.sent, confirmed))
+
     relay.stop()
     thread.join(30)
     last = {"confirmations": confirmed.times, "stats": relay.stats.as_dict()}
@@ -74,6 +76,7 @@ def run_raw_loop(config: ChildConfig) -> None:
             RecordingBroker(open_broker(config["broker"], config["destination"], batch), confirmed)
         ) as draining:
             drain(open_database(config["database"]), draining, batch, Stopwatch())
+
     database = open_database(config["database"], ahead=False)
     broker = open_broker(config["broker"], config["destination"], batch, linger_ms=config.get("linger_ms", 0))
     recording = RecordingBroker(broker, confirmed)
@@ -87,6 +90,7 @@ def run_raw_loop(config: ChildConfig) -> None:
     reply("ready")
     for _ in parent_requests():
         reply(_state(0, confirmed))
+
     stop.set()
     thread.join(30)
     broker.close()

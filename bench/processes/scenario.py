@@ -21,12 +21,14 @@ def main(config: ChildConfig) -> None:
     if "log" in config:
         run_worker(app, config["consumers"], config["log"])
         return
+
     install(engine)
     reply("ready")
     for keys, payload in parent_requests():
         events = [Event(payload, type="order.created", aggregate=("order", key)) for key in keys]
         with engine.begin() as connection:
             app.outbox.add_all(connection, events, to="orders")
+
         reply("committed")
 
 
@@ -34,7 +36,8 @@ def run_worker(app: Pillarbox, consumers: int, log: str) -> None:
     descriptor = os.open(log, os.O_WRONLY | os.O_APPEND)
 
     def handle(event: Received[Any]) -> None:
-        payload, started_at = event.payload, time.monotonic()
+        payload = event.payload
+        started_at = time.monotonic()
         fails = started_at < payload.get("fails_until", 0)
         record = ["failed" if fails else payload["label"], payload["sent_at"], started_at]
         os.write(descriptor, f"{json.dumps(record)}\n".encode())
@@ -45,6 +48,7 @@ def run_worker(app: Pillarbox, consumers: int, log: str) -> None:
 
     for number in range(consumers):
         app.consumer(f"bench-{number}", sources=["orders"]).on("order.created")(handle)
+
     globals()["app"] = app
     sys.argv[1:] = ["--app", f"{__name__}:app", "run", "--log-level", "error"]
     reply("started")

@@ -28,6 +28,7 @@ def main(config: ChildConfig) -> None:
         consumer.on_batch("order.created")(reserve_sorted)
     else:
         consumer.on("order.created")({"sleep": sleep, "reserve": reserve}[config["handler"]])
+
     globals()["app"] = app
     sys.argv[1:] = ["--app", f"{__name__}:app", "run", "--log-level", "error"]
     reply("started")

@@ -39,7 +39,8 @@ def new_event() -> Event[dict[str, int]]:
 
 
 def create_flask() -> Flask:
-    app, shop = Flask(__name__), Shop()
+    app = Flask(__name__)
+    shop = Shop()
     engine = create_engine(shop.url, pool_size=8)
     app.post("/relay/<action>")(shop.control_relay)
 
@@ -48,13 +49,15 @@ def create_flask() -> Flask:
         with engine.begin() as connection:
             for query in QUERIES:
                 connection.scalar(query)
+
             return str(shop.pillarbox.add(connection, new_event()).id)
 
     return app
 
 
 def create_fastapi() -> FastAPI:
-    app, shop = FastAPI(), Shop()
+    app = FastAPI()
+    shop = Shop()
     engine = create_async_engine(shop.url, pool_size=8)
     app.post("/relay/{action}")(shop.control_relay)
 
@@ -63,6 +66,7 @@ def create_fastapi() -> FastAPI:
         async with engine.begin() as connection:
             for query in QUERIES:
                 await connection.scalar(query)
+
             return str((await shop.pillarbox.add(connection, new_event())).id)
 
     return app

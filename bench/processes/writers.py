@@ -49,6 +49,7 @@ def main(config: ChildConfig) -> None:
     producer = _producer(config) if config.get("direct") else None
     for writer in writers:
         writer.producer, writer.notifies = producer, config.get("wake", True)
+
     reply("ready")
     next(parent_requests())
     stop = threading.Event()
@@ -59,10 +60,13 @@ def main(config: ChildConfig) -> None:
     ]
     for thread in threads:
         thread.start()
+
     for thread in threads:
         thread.join()
+
     if producer is not None:
         producer.flush(30)
+
     reply([commit for writer in writers for commit in writer.commits])
 
 
@@ -101,6 +105,7 @@ class Writer:
         else:
             self._cursor.execute(MYSQL_EVENT, event)
             self._cursor.execute(MYSQL_READY, (partition_of(key_hash), self._cursor.lastrowid, key_hash))
+
         self._connection.commit()
         self.commits.append((event_id, time.time_ns()))
         if self.producer is not None:
@@ -127,6 +132,7 @@ def _connect(url: str) -> Any:
 
         plain = address.set(drivername="postgresql").render_as_string(hide_password=False)
         return psycopg.connect(plain, connect_timeout=5)
+
     from bench.raw.mysql import connect
 
     connection = connect(url)

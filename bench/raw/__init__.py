@@ -44,6 +44,7 @@ def open_broker(
     """Connect to the broker. With ``one_at_a_time``, each message is confirmed before the next one is sent."""
     if one_at_a_time and not url.startswith("amqp"):
         return OneAtATime(open_broker(url, destination, batch, linger_ms=0))
+
     match url.split(":", 1)[0]:
         case "kafka":
             from bench.raw.kafka import RawKafka

@@ -63,6 +63,7 @@ def _apply(subscription: Subscription, bodies: dict[str, bytes]) -> None:
             values = tuple(value for event_id in bodies for value in (subscription.name, event_id))
             connection.exec_driver_sql(INBOX_RECORDS_MYSQL + rows, values)
             new_ids = set(bodies)
+
         events = [(event_id, json.loads(body)) for event_id, body in bodies.items() if event_id in new_ids]
         subscription.handler(events, session)
 
@@ -82,6 +83,7 @@ def _kafka(subscription: Subscription) -> None:
             messages: list[Any] = consumer.consume(min(subscription.batch, remaining), FETCH_TIMEOUT)
             if not messages:
                 raise RuntimeError(f"{remaining} events did not arrive")
+
             _apply(subscription, {dict(message.headers())["id"].decode(): message.value() for message in messages})
             consumer.commit(asynchronous=True)
             remaining -= len(messages)
@@ -96,11 +98,13 @@ def _rabbitmq(subscription: Subscription) -> None:
         for method, properties, body in channel.consume(subscription.source, inactivity_timeout=FETCH_TIMEOUT):
             if method is None:
                 raise RuntimeError(f"{remaining} events did not arrive")
+
             bodies[properties.message_id] = body
             remaining -= 1
             if len(bodies) == subscription.batch or not remaining:
                 _apply(subscription, bodies)
                 channel.basic_ack(method.delivery_tag, multiple=True)
                 bodies = {}
+
             if not remaining:
                 return

@@ -90,11 +90,14 @@ def drain(database: RawDatabase, broker: RawBroker, batch: int, watch: Stopwatch
     while rows:
         with watch.measure("publish"):
             broker.start(rows)
+
         _settle(database, previous, watch)
         next_rows = _take(database, batch, watch)
         with watch.measure("publish"):
             previous = (rows, broker.finish())
+
         rows = next_rows
+
     _settle(database, previous, watch)
 
 
@@ -110,9 +113,11 @@ def poll_until_stopped(database: RawDatabase, broker: RawBroker, batch: int, pol
         if not rows:
             time.sleep(poll)
             continue
+
         broker.start(rows)
         database.settle(rows, broker.finish())
         sent += len(rows)
+
     return sent
 
 
@@ -161,6 +166,7 @@ class PartitionReader:
         """Return up to ``limit`` rows, moving on to further partitions if the current one has too few."""
         if not self._ahead:
             return self._read_all(limit)
+
         rows: list[Row] = []
         for _ in range(PARTITIONS):
             partition_no = self._order[0]
@@ -168,9 +174,11 @@ class PartitionReader:
             if partition_rows:
                 self._read_to[partition_no] = partition_rows[-1][1]
                 rows += partition_rows
+
             self._order.rotate(-1)
             if len(rows) == limit:
                 break
+
         return rows
 
 

@@ -60,6 +60,7 @@ class RawMySQL:
         ids: dict[int, list[str]] = {}
         for row in rows:
             ids.setdefault(row[0], []).append(str(row[1]))
+
         execute = self._cursor.execute
         execute("BEGIN")
         check_row_count(execute(self._fence(last_ids(rows))), len(ids))

@@ -56,7 +56,9 @@ class RawRabbitMQ:
         part = tuple(islice(rows, self._per_turn))
         if not part:
             return
-        publish, properties = self._channel.basic_publish, pika.BasicProperties
+
+        publish = self._channel.basic_publish
+        properties = pika.BasicProperties
         for row in part:
             (_, _, event_id, kind, version, a_type, a_id, key, occurred_at, _, media, payload, exchange, *_) = row
             headers = {
@@ -74,6 +76,7 @@ class RawRabbitMQ:
                 media, headers=headers, delivery_mode=2, message_id=event_id, timestamp=moment, type=kind
             )
             publish(exchange, kind, payload, envelope, mandatory=True)
+
         if self._waiting is None:
             self._connection.ioloop.add_callback_threadsafe(partial(self._send_some, rows))
 
@@ -102,12 +105,14 @@ class RawRabbitMQ:
         if isinstance(frame.method, Basic.Nack):
             self._fail("a message was refused")
             return
+
         tag = frame.method.delivery_tag
         if frame.method.multiple:
             self._awaited.difference_update(range(self._lowest_awaited, tag + 1))
             self._lowest_awaited = tag + 1
         else:
             self._awaited.discard(tag)
+
         if not self._awaited:
             self._done.set()
         elif self._waiting is not None:

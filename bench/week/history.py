@@ -101,6 +101,7 @@ def build_history(engine: Engine, orders: int) -> None:
         connection.detach()  # Keep the session's settings out of the pool.
         if engine.dialect.name == "mysql":
             connection.execute(text("SET sql_log_bin = 0, cte_max_recursion_depth = 1000000"))
+
         _insert_orders(connection, orders)
 
     KEY_INDEX.create(engine)
@@ -135,8 +136,10 @@ def _insert_orders(connection: Connection, orders: int) -> None:
 
     for table in ("pillarbox_broker_partition", "pillarbox_broker_offset"):
         connection.execute(text(f"UPDATE {table} SET next_offset = {orders // 16}"))
+
     if connection.dialect.name == "postgresql":
         connection.execute(text(f"SELECT setval('pillarbox_event_id_seq', {count_row_ids(orders)})"))
+
     connection.commit()
 
 
@@ -150,6 +153,7 @@ def _insert_chunk(connection: Connection, parameters: dict[str, object]) -> None
 
     for sql in (_CREATE_CHUNK[dialect], _INSERT_EVENTS, _INSERT_RECEIPTS, _INSERT_TIMERS, _INSERT_MESSAGES):
         connection.execute(text(sql.format(**expressions)), parameters)
+
     for consumer in CONSUMERS:
         connection.execute(text(_INSERT_RECORDS), {"consumer": consumer})
 

@@ -62,6 +62,7 @@ def _measure_pruning(engine: Engine, orders: int) -> dict[str, float]:
         started_at = time.monotonic()
         while not pruner.step().finished:
             pass
+
         seconds = time.monotonic() - started_at
 
     own_engine.dispose()

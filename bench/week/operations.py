@@ -85,6 +85,7 @@ def _time_pruning(engine: Engine) -> float:
         with engine.connect() as connection:
             first_id = connection.execute(select(func.min(outbox_event.c.id))).scalar_one()
             messages = connection.scalar(text("SELECT SUM(first_offset) FROM pillarbox_broker_partition"))
+
         return first_id, messages
 
     def is_pruned() -> bool:
@@ -100,6 +101,7 @@ def _time_pruning(engine: Engine) -> float:
         wait_until(is_pruned, 120, "the relay to prune")
         seconds = time.monotonic() - started_at
         shop.wait_until_handled()
+
     return seconds
 
 
@@ -130,6 +132,7 @@ def _time_dashboard(engine: Engine) -> Summary:
         pages = {page: _time_page(site, page) for page in _PAGES}
         search = _time_page(site, "events", f"q={oldest.event_key}", expected=oldest.event_id)
         pages["event"] = _time_page(site, "event", f"id={oldest.event_id}", expected=oldest.event_key)
+
     return {"pages": pages, "search": search}
 
 
@@ -141,6 +144,7 @@ def _time_page(site: Site, page: str, query: str = "", expected: str = "") -> fl
         response = site.handle(request)
         if response.status != 200:
             raise RuntimeError(f"The page {page} has the status {response.status}.")
+
         return "" if b"data-pending" in response.body else response.body.decode()
 
     site.sources.clear_cache()
@@ -150,5 +154,6 @@ def _time_page(site: Site, page: str, query: str = "", expected: str = "") -> fl
 
     if "card unavailable" in html or expected not in html:
         raise RuntimeError(f"The page {page} is incomplete:\n{html}")
+
     site.sources.status().result(60)  # Each page starts this query, which must not delay the next page.
     return seconds

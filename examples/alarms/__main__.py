@@ -38,7 +38,9 @@ def main() -> int:
             print("Waiting for pending alarms ...", flush=True)
             if not drain(system):
                 print("Timed out. Alarms that have not arrived are counted as lost.")
-        result, kills = audit(system), Counter(name for _, name in monitor.kills)
+
+        result = audit(system)
+        kills = Counter(name for _, name in monitor.kills)
         facts = {
             "notified out of order": result.out_of_order,
             **_statistics(system, began),
@@ -47,6 +49,7 @@ def main() -> int:
         }
         (folder / "backlog.svg").write_text(monitor.plot())
         print_report("expected", result.tallies, kills, facts, folder)
+
     return 0 if result.passed else 1
 
 
@@ -65,6 +68,7 @@ def _options() -> argparse.Namespace:
     options = parser.parse_args()
     if options.devices < 1 or min(options.alarms, options.readings, options.seconds, options.kill or 0) < 0:
         parser.error("--devices must be at least 1, and the other numbers must not be negative")
+
     return options
 
 
@@ -78,6 +82,7 @@ def _simulate(system: System, monitor: BacklogMonitor, options: argparse.Namespa
         system.set_controls(alarms=options.alarms, readings=options.readings, twice=options.twice, storm=options.storm)
         if options.kill:
             kill_randomly(system, monitor, stop, options.kill)
+
         stop.wait()
     finally:
         timer.cancel()

@@ -14,7 +14,9 @@ from .mqtt import Mqtt
 
 log = logging.getLogger(__name__)
 
-BATCH, MAX_UNSENT, LINGER_SECONDS = 5_000, 50_000, 0.05
+BATCH = 5_000
+MAX_UNSENT = 50_000
+LINGER_SECONDS = 0.05
 
 
 def main() -> None:
@@ -26,9 +28,11 @@ def main() -> None:
     while True:
         for message in mqtt.receive(BATCH):
             producer.produce(topic, bytes(message.payload))
+
         producer.poll(0)
         while len(producer) > MAX_UNSENT:
             log.warning("Kafka is falling behind: %d readings are unsent", producer.flush(1))
+
         time.sleep(LINGER_SECONDS)
 
 

@@ -17,7 +17,8 @@ from .tables import devices
 
 log = logging.getLogger(__name__)
 
-BATCH, LINGER_SECONDS = 5_000, 0.5
+BATCH = 5_000
+LINGER_SECONDS = 0.5
 INSERT = (
     "INSERT INTO readings (device, at, voltage, temperature, charge) VALUES (%s, %s, %s, %s, %s)"
     " ON DUPLICATE KEY UPDATE device = device"
@@ -38,10 +39,12 @@ def _check(body: bytes, arrived: float, known: Container[int]) -> Reading | Reje
         reading = msgspec.json.decode(body, type=Reading)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         return Rejection("unreadable reading", f"{error}: {body[:200]!r}")
+
     if reading.device not in known:
         return Rejection("reading from an unknown device", f"add {reading.device} to the table devices")
     if checked_time(reading.at, arrived) != reading.at:
         return Rejection("reading with a wrong clock", f"set the clock of device {reading.device}")
+
     return reading
 
 
@@ -59,9 +62,11 @@ def main() -> None:
                 log.warning("Kafka: %s", message.error())
             else:
                 arrivals.append((message.value() or b"", message.timestamp()[1] / 1000))
+
         if arrivals:
             with engine.begin() as connection:
                 record(connection, arrivals)
+
             consumer.commit()
 
 

@@ -42,8 +42,10 @@ def escalate(events: list[Received[AlarmChanged]], session: Session) -> None:
     raised = {event.id: event.payload for event in events if event.payload.state == "raised"}
     if not raised:
         return
+
     last = _last_raised(session, {alarm.device for alarm in raised.values()})
-    rows, escalations = [], []
+    rows = []
+    escalations = []
     for key, alarm in raised.items():
         is_repeat = alarm.at - last.get(alarm.device, 0) <= WINDOW_SECONDS
         last[alarm.device] = alarm.at
@@ -51,6 +53,7 @@ def escalate(events: list[Received[AlarmChanged]], session: Session) -> None:
         if is_repeat:
             event_id = uuid5(UUID(key), "escalated")
             escalations.append(Event(AlarmEscalated(alarm.device), id=event_id, aggregate=("device", alarm.device)))
+
     session.execute(insert(decisions), rows)
     if escalations:
         box.add_all(session, escalations)

@@ -43,6 +43,7 @@ def store_reports(connection: Connection, box: Pillarbox, bodies: Sequence[bytes
     if new := _new_reports(connection, [report for report in checked if isinstance(report, Report)]):
         now = float(connection.execute(select(func.unix_timestamp(func.now(6)))).scalar_one())
         _store(connection, box, {report: decide(report, limits[report.device], now) for report in new})
+
     return ["stored" if isinstance(item, Report) else f"{item.reason}: {item.detail}" for item in checked]
 
 
@@ -86,6 +87,7 @@ def main() -> None:
         if messages := mqtt.receive(BATCH):
             with engine.begin() as connection:
                 replies = store_reports(connection, box, [bytes(message.payload) for message in messages])
+
             for message, reply in zip(messages, replies, strict=True):
                 gateway = message.topic.rpartition("/")[2]
                 mqtt.send(settings.named(f"answers/{gateway}"), reply.encode(), correlation_of(message))

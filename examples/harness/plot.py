@@ -5,9 +5,14 @@ from collections.abc import Mapping, Sequence
 
 Point = tuple[float, float]
 
-WIDTH, HEIGHT = 760, 300
-LEFT, RIGHT, TOP, BASE = 70, 735, 40, 258
-COLORS, KILL = ("#3b82d0", "#c77f1b"), "#d9483b"
+WIDTH = 760
+HEIGHT = 300
+LEFT = 70
+RIGHT = 735
+TOP = 40
+BASE = 258
+COLORS = ("#3b82d0", "#c77f1b")
+KILL = "#d9483b"
 MAX_DRAWN_POINTS = 10
 """Individual points are drawn only for curves with at most this many points."""
 
@@ -17,8 +22,11 @@ def plot(
 ) -> str:
     """Return the SVG. Each kill is a dashed line labeled with the name of the process."""
     points = [point for curve in curves.values() for point in curve] or [(0.0, 0.0)]
-    xs, ys = [a for a, _ in points], [b for _, b in points]
-    start, end, top = min(xs), max(*xs, min(xs) + 1), max(*ys, 1) * 1.05
+    xs = [a for a, _ in points]
+    ys = [b for _, b in points]
+    start = min(xs)
+    end = max(*xs, min(xs) + 1)
+    top = max(*ys, 1) * 1.05
 
     def x(value: float) -> float:
         return round(LEFT + (RIGHT - LEFT) * (value - start) / (end - start), 1)
@@ -31,17 +39,22 @@ def plot(
     for tick in _ticks(0, top):
         body.append(f'<path d="M{LEFT} {y(tick)}H{RIGHT}" stroke="#888" opacity=".3"/>')
         body.append(_text(LEFT - 6, y(tick) + 4, f"{tick:,}", "end"))
+
     for at, name in kills:
         body.append(f'<path d="M{x(at)} {TOP}V{BASE}" stroke="{KILL}" stroke-dasharray="3 3"/>')
         body.append(_text(x(at) + 3, TOP, f"kill -9 {name}", "start", rotation=90))
+
     for index, (name, curve) in enumerate(curves.items()):
         body += _curve(index, name, [(x(a), y(b)) for a, b in curve])
+
     svg = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{y_label}">'
     return "\n".join([svg, "<style>text{font:13px system-ui,sans-serif;fill:#808080}</style>", *body, "</svg>\n"])
 
 
 def _curve(index: int, name: str, points: Sequence[Point]) -> list[str]:
-    color, left, line = COLORS[index], LEFT + 280 * index, " ".join(f"{x},{y}" for x, y in points)
+    color = COLORS[index]
+    left = LEFT + 280 * index
+    line = " ".join(f"{x},{y}" for x, y in points)
     return [
         f'<rect x="{left}" y="12" width="10" height="10" fill="{color}"/>',
         _text(left + 15, 21, name, "start"),

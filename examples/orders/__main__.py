@@ -55,7 +55,9 @@ def main() -> int:
         deadline = time.monotonic() + SETTLE_SECONDS
         while undecided(orders.engine) and time.monotonic() < deadline:
             time.sleep(0.05)
+
         drained_after = monitor.seconds - begun - sent_after
+
     result = audit(orders.engine, stock.engine, initial_stock)
     (folder / "backlog.svg").write_text(monitor.plot())
     kills = {name: sum(killed == name for _, killed in monitor.kills) for name in processes.services}

@@ -44,12 +44,14 @@ def audit(orders: Engine, stock: Engine, initial_stock: int) -> AuditResult:
     with orders.connect() as orders_db:
         states = _pairs(orders_db, "SELECT number, state FROM orders")
         events = _pairs(orders_db, "SELECT aggregate_id, event_id FROM pillarbox_event")
+
     with stock.connect() as stock_db:
         query = "SELECT event_id FROM pillarbox_inbox_event WHERE consumer = 'stock' AND applied_at IS NOT NULL"
         received = list(stock_db.execute(text(query)).scalars())
         reserved = list(stock_db.execute(text("SELECT number FROM reservations")).scalars())
         answered = list(stock_db.execute(text("SELECT aggregate_id FROM pillarbox_event")).scalars())
         on_shelves = _number(stock_db, "SELECT SUM(free) FROM shelves")
+
     placed, applied = ([events.get(number, number) for number in numbers] for numbers in (states, answered))
     decisions = tally_outcomes(placed, len(events), received, applied, None)
     with_goods = set(reserved)

@@ -46,24 +46,28 @@ class ResponseCounts(NamedTuple):
 
 def send(port: int, orders: Sequence[OrderRequest], *, customers: int, per_second: float) -> ResponseCounts:
     """Send the orders from ``customers`` threads at a limited rate. Raise TimeoutError if the service stays down."""
-    pace, start = threading.Lock(), time.monotonic()
+    pace = threading.Lock()
+    start = time.monotonic()
     sent = iter(range(len(orders)))
 
     def send_order(order: OrderRequest) -> tuple[int, int]:
         with pace:
             due = start + next(sent) / per_second
+
         time.sleep(max(0.0, due - time.monotonic()))
         return _send_with_retries(port, order)
 
     with ThreadPoolExecutor(max_workers=customers) as pool:
         results = list(pool.map(send_order, orders))
+
     statuses = [status for status, _ in results]
     return ResponseCounts(statuses.count(201), statuses.count(409), sum(tries - 1 for _, tries in results))
 
 
 def _send_with_retries(port: int, order: OrderRequest) -> tuple[int, int]:
     body = json.dumps({"item": order.item, "quantity": 1, "voucher": order.voucher})
-    deadline, tries = time.monotonic() + TIMEOUT_SECONDS, 0
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    tries = 0
     while time.monotonic() < deadline:
         tries += 1
         connection = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
@@ -74,7 +78,10 @@ def _send_with_retries(port: int, order: OrderRequest) -> tuple[int, int]:
             status = 0  # The order may or may not have been placed. Retrying with the same number is safe.
         finally:
             connection.close()
+
         if status in (201, 409):
             return status, tries
+
         time.sleep(0.2)
+
     raise TimeoutError(f"no response for {order.number} within {TIMEOUT_SECONDS:g} s")

@@ -17,13 +17,16 @@ def make_environment() -> None:
     """Set the URLs that `settings` reads, unless they are already set. Data from earlier runs is dropped."""
     if {"ORDERS_DATABASE", "STOCK_DATABASE", "ORDERS_BROKER"} <= os.environ.keys():
         return
+
     servers = control.urls()
     if "ORDERS_DATABASE" not in os.environ:
         os.environ["ORDERS_DATABASE"] = fresh_database(servers["PILLARBOX_TEST_MYSQL"], f"{NAME}_orders")
     if "STOCK_DATABASE" not in os.environ:
         os.environ["STOCK_DATABASE"] = fresh_database(servers["PILLARBOX_TEST_POSTGRES"], f"{NAME}_stock")
+
     if "ORDERS_BROKER" not in os.environ:
-        broker, management = servers["PILLARBOX_TEST_RABBITMQ"], servers["PILLARBOX_TEST_RABBITMQ_MANAGEMENT"]
+        broker = servers["PILLARBOX_TEST_RABBITMQ"]
+        management = servers["PILLARBOX_TEST_RABBITMQ_MANAGEMENT"]
         fresh_virtual_host(management)
         api_address = management.rpartition("@")[2]
         os.environ["ORDERS_BROKER"] = f"{broker.removesuffix('%2F')}{NAME}?management=http://{api_address}"

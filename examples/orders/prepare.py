@@ -14,6 +14,7 @@ def prepare(shelves: dict[str, int]) -> None:
         service.Base.metadata.create_all(service.engine)
         init = ["pillarbox", "--app", f"{service.__name__}:box", "init"]
         subprocess.run([sys.executable, "-m", *init], check=True, stdout=subprocess.DEVNULL)
+
     with Session(stock.engine) as session, session.begin():
         for item, free in shelves.items():
             if session.get(stock.Shelf, item) is None:

@@ -31,17 +31,17 @@ def audit(system: System) -> AuditResult:
     """Audit a drained system. The records in a consumer's topic are a lower bound for its deliveries."""
     reports = system.simulation_rows("SELECT id, device FROM reports, controls WHERE device < devices ORDER BY number")
     alarms = system.rows("SELECT id, device, state, at FROM alarms ORDER BY number")
-    stored, recovered = [alarm.id for alarm in alarms], {alarm.id for alarm in alarms if alarm.state == "recovered"}
+    stored = [alarm.id for alarm in alarms]
+    recovered = {alarm.id for alarm in alarms if alarm.state == "recovered"}
     events = {key for (key,) in system.rows("SELECT event_id FROM pillarbox_event")}
     escalations = {key for (key,) in system.rows("SELECT event_id FROM pillarbox_rules_event")}
     decided = [key for (key,) in system.rows("SELECT alarm FROM decisions")]
     phone = [key for (key,) in system.simulation_rows("SELECT id FROM notified ORDER BY number")]
-    published, escalated = _event_ids_in_topic(system, "alarms"), _event_ids_in_topic(system, "escalations")
+    published = _event_ids_in_topic(system, "alarms")
+    escalated = _event_ids_in_topic(system, "escalations")
     raised = [key for key in published if key not in recovered]
-    notified_alarms, notified_escalations = (
-        [key for key in phone if key not in escalations],
-        [key for key in phone if key in escalations],
-    )
+    notified_alarms = [key for key in phone if key not in escalations]
+    notified_escalations = [key for key in phone if key in escalations]
     tallies = {
         "service": tally_outcomes([key for key, _ in reports], len(events), published, stored, None),
         "notification": tally_outcomes(stored, len(events), published, notified_alarms, len(published)),
@@ -73,7 +73,8 @@ def _counted_ids(system: System, alarms: Iterable[Any]) -> list[str]:
 
 def _expected_escalations(alarms: Iterable[Any]) -> list[str]:
     """Compute the expected escalation IDs from the alarms, independently of the rule engine."""
-    expected, last = [], dict[int, float]()
+    expected = []
+    last = dict[int, float]()
     for alarm in alarms:
         if alarm.state == "raised":
             if alarm.device in last and alarm.at - last[alarm.device] <= 60:
@@ -84,7 +85,8 @@ def _expected_escalations(alarms: Iterable[Any]) -> list[str]:
 
 def _out_of_order(reports: Sequence[tuple[str, int]], notified_alarms: Iterable[str]) -> int:
     positions = {key: (device, position) for position, (key, device) in enumerate(reports)}
-    late, latest = 0, defaultdict[int, int](int)
+    late = 0
+    latest = defaultdict[int, int](int)
     for device, position in (positions[key] for key in notified_alarms if key in positions):
         late += position < latest[device]
         latest[device] = max(position, latest[device])

@@ -20,6 +20,7 @@ def kill_randomly(system: System, monitor: BacklogMonitor, stop: threading.Event
         for name in random.sample(victims, len(victims)):
             if stop.wait(every * random.uniform(0.5, 1.5)):
                 return
+
             if name in SERVERS:
                 with faults.killed(random.choice(SERVERS[name])):
                     monitor.record_kill(name)

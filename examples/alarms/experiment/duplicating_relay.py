@@ -19,6 +19,7 @@ def duplicate_on_request(publisher: Any) -> None:
     def begin(messages: Sequence[Message], unordered: Collection[int] = ()) -> Callable[[float], list[Outcome] | None]:
         with closing(simulation.connect()) as controls:
             (twice,) = controls.execute("SELECT twice FROM controls").fetchone()
+
         wait = begin_batch([*messages, *messages] if twice else messages, unordered)
         return lambda seconds: None if (outcomes := wait(seconds)) is None else outcomes[: len(messages)]
 

@@ -17,7 +17,8 @@ from ..mqtt import Mqtt, correlation_of
 from . import simulation
 from .device import Device
 
-TICK_SECONDS, MAX_RETRY_SECONDS = 0.02, 8.0
+TICK_SECONDS = 0.02
+MAX_RETRY_SECONDS = 8.0
 
 
 @dataclass(slots=True)
@@ -45,6 +46,7 @@ class Fleet:
         self._queues: dict[int, deque[PendingReport]] = {}
         for row in flash.execute("SELECT * FROM reports WHERE answer IS NULL ORDER BY number"):
             self._queues.setdefault(row["device"], deque()).append(PendingReport(row["id"], row["body"]))
+
         self._readings = self._repeats = 0
 
     def tick(self, seconds: float) -> None:
@@ -54,7 +56,9 @@ class Fleet:
             self._receive_replies()
             if not controls["quiet"]:
                 self._heat_and_cool(_round_randomly(controls["alarms"] * seconds), controls["storm"])
+
             self._save_counters(controls["quiet"])
+
         self._send_reports(controls["twice"])
         if not controls["quiet"]:
             self._send_readings(_round_randomly(controls["readings"] * seconds), controls["route"], controls["twice"])
@@ -72,8 +76,10 @@ class Fleet:
         for number in [number for number, until in self._hot_until.items() if until <= now]:
             del self._hot_until[number]
             self._report(self._devices[number], now, hot=False)
+
         if storm:
             self._flash.execute("UPDATE controls SET storm = 0")
+
         overheating = (random.choice(self._faulty if random.random() < 0.3 else self._devices) for _ in range(alarms))
         for device in self._devices if storm else overheating:
             if device.number not in self._hot_until:
@@ -92,12 +98,15 @@ class Fleet:
         for number, (report, *_) in self._queues.items():
             if report.due > now:
                 continue
+
             device = self._devices[number]
             for gateway in (0, 1) if twice else (number % 2,):
                 topic = settings.named(f"reports/{gateway}")
                 if device.profile == "broken":
                     self._gateways[gateway].send(topic, device.corrupt_message())
+
                 self._gateways[gateway].send(topic, report.body, report.id.encode())
+
             self._repeats += bool(report.due) + twice
             report.due = time.monotonic() + report.retry_delay
             report.retry_delay = min(2 * report.retry_delay, MAX_RETRY_SECONDS)
@@ -122,7 +131,8 @@ def _round_randomly(mean: float) -> int:
 
 def main() -> None:
     """Run until killed. If the simulation cannot keep up, it sends less instead of falling behind."""
-    fleet, last = Fleet(simulation.connect()), time.monotonic()
+    fleet = Fleet(simulation.connect())
+    last = time.monotonic()
     while True:
         time.sleep(TICK_SECONDS)
         now = time.monotonic()

@@ -60,7 +60,8 @@ def _require_custom_header(x_alarms: Annotated[str, Header()]) -> None:
 
 
 def _app(system: System, monitor: BacklogMonitor) -> FastAPI:
-    app, buttons = FastAPI(openapi_url=None), APIRouter(dependencies=[Depends(_require_custom_header)])
+    app = FastAPI(openapi_url=None)
+    buttons = APIRouter(dependencies=[Depends(_require_custom_header)])
     app.add_middleware(TrustedHostMiddleware, allowed_hosts=["127.0.0.1", "localhost"])
     app.get("/")(lambda: FileResponse(Path(__file__).with_suffix(".html")))
     app.get("/state")(lambda: state(system, monitor))

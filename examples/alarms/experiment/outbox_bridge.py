@@ -18,13 +18,15 @@ BINARY = "application/octet-stream"
 
 def main() -> None:
     """Run until killed."""
-    engine, mqtt = settings.engine(), Mqtt(settings.named("outbox_bridge"), properties=False)
+    engine = settings.engine()
+    mqtt = Mqtt(settings.named("outbox_bridge"), properties=False)
     box = Pillarbox(engine, broker=settings.kafka(), routes={"reading": settings.named("readings")})
     while True:
         if messages := mqtt.receive(BATCH):
             events = [Event(message.payload, type="reading", content_type=BINARY) for message in messages]
             with engine.begin() as connection:
                 box.add_all(connection, events)
+
         if len(messages) < BATCH:
             time.sleep(LINGER_SECONDS)
 

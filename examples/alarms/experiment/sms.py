@@ -16,7 +16,8 @@ from . import simulation
 
 def deliver(phone: sqlite3.Connection, key: str, body: bytes) -> HTTPStatus:
     """Deliver the text unless the key was seen before. Reject a known key that has a different body."""
-    sms, now = msgspec.json.decode(body, type=SmsRequested), time.time()
+    sms = msgspec.json.decode(body, type=SmsRequested)
+    now = time.time()
     with phone:
         ((calls, first),) = phone.execute(
             "INSERT INTO texts (key, body, text, calls, at) VALUES (?, ?, ?, 1, ?)"
@@ -25,9 +26,11 @@ def deliver(phone: sqlite3.Connection, key: str, body: bytes) -> HTTPStatus:
         )
         if calls > 1:
             return HTTPStatus.OK if first == body else HTTPStatus.UNPROCESSABLE_ENTITY
+
         phone.executemany(
             "INSERT INTO notified (id, key, at) VALUES (?, ?, ?)", [(event_id, key, now) for event_id in sms.about]
         )
+
     return HTTPStatus.CREATED
 
 

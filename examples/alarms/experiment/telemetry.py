@@ -18,8 +18,11 @@ from .progress import Latency, drain, latency, warm_up
 from .system import MODULES, Servers, System, running, within
 
 ROUTES = {"readings": "without the outbox", "outbox_bridge": "through the outbox"}
-DEVICES, ALARMS_PER_SECOND, SECONDS_TO_CATCH_UP = 2_000, 5, 35
-BEGIN, END = "<!-- measured: begin -->", "<!-- measured: end -->"
+DEVICES = 2_000
+ALARMS_PER_SECOND = 5
+SECONDS_TO_CATCH_UP = 35
+BEGIN = "<!-- measured: begin -->"
+END = "<!-- measured: end -->"
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +47,7 @@ def measure(system: System, rates: Sequence[int], seconds: float) -> Iterator[St
         if time.time() + seconds > deadline:
             print(f"Skipping {rate:,} per second {ROUTES[route]}: the machine is too far behind.")
             continue
+
         print(f"{rate:,} per second {ROUTES[route]} ...", flush=True)
         yield _step(system, route, rate, seconds, deadline)
         if died := [name for name, process in system.processes.items() if process.starts > starts[name]]:
@@ -51,13 +55,15 @@ def measure(system: System, rates: Sequence[int], seconds: float) -> Iterator[St
 
 
 def _step(system: System, route: str, rate: int, seconds: float, deadline: float) -> Step:
-    before, began = costs(system), time.time()
+    before = costs(system)
+    began = time.time()
     system.set_controls(route=route, readings=rate, alarms=ALARMS_PER_SECOND, quiet=False)
     time.sleep(seconds)
     system.set_controls(readings=0)
     stopped = time.time()
     within(deadline - stopped, lambda: handled(system) - before.handled >= sent(system) - before.sent)
-    used, ended = costs(system).since(before), time.time()
+    used = costs(system).since(before)
+    ended = time.time()
     drain(system, deadline - ended)
     return Step(route, rate, stopped - began, ended - began, used, latency(system, began, ended), os.getloadavg()[0])
 
@@ -108,6 +114,7 @@ def write_page(page: Path, steps: Sequence[Step], machine: str) -> None:
         }
         (page.parent / f"images/telemetry-{name}.svg").write_text(plot(curves, "Readings per second", title))
         parts.append(f"![{title}](images/telemetry-{name}.svg)")
+
     old = page.read_text() if page.exists() else ""
     page.write_text("\n\n".join([old.partition(BEGIN)[0] + BEGIN, *parts, table(steps), END + old.partition(END)[2]]))
 
@@ -127,6 +134,7 @@ def main() -> None:
         warm_up(system)
         ((version,),) = system.rows("SELECT VERSION()")
         steps = list(measure(system, sorted(options.rates), options.seconds))
+
     setting = f"Measured on {time.strftime('%Y-%m-%d')}: {machine}; MySQL {version}; steps of {options.seconds:g} s."
     write_page(options.page, steps, setting)
     print(f"\n{setting}\n\n{table(steps)}\n\nThe plots are in {options.page}, and the logs are in {folder}")

@@ -305,6 +305,7 @@ class CellResult(Model, frozen=True):
         """The outcomes that were observed but not expected, or expected but not observed."""
         if not isinstance(self.plan, Planned) or not self.ran:
             return frozenset()
+
         observed = frozenset(outcome for verdict in self.verdicts for outcome in verdict.outcomes) - {
             FaultResult.NOTHING
         }

@@ -62,6 +62,7 @@ class MatrixColumn:
             return NotRun(plan.expected, plan.why, reason)
         if isinstance(plan.fault, LoseResponse) and plan.fault.server == "broker" and broker == "database":
             return replace(plan, fault=to_in_process_fault(plan.fault))
+
         return plan
 
     def _missing_requirement(self, fault: Fault, database: str, broker: str) -> str | None:
@@ -73,6 +74,7 @@ class MatrixColumn:
             return gettext("This strategy needs Kafka transactions, but the broker is {broker}.", broker=broker)
         if isinstance(fault, LoseResponse) and fault.server == "database" and database == "sqlite":
             return gettext("SQLite runs inside the process, so there is no network on which to lose a response.")
+
         return None
 
 

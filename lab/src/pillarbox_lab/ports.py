@@ -33,20 +33,26 @@ def free_port(count: int = 1) -> int:
     """
     # Windows has a temporary folder for each user. Elsewhere, another user could create a symbolic link at this path.
     if sys.platform == "win32":
-        name, flags = "pillarbox-next-port", 0
+        name = "pillarbox-next-port"
+        flags = 0
     else:
-        name, flags = f"pillarbox-next-port-{os.getuid()}", os.O_NOFOLLOW
+        name = f"pillarbox-next-port-{os.getuid()}"
+        flags = os.O_NOFOLLOW
+
     path = Path(tempfile.gettempdir()) / name
     with FileLock(f"{path}.lock"), open(os.open(path, os.O_RDWR | os.O_CREAT | flags, 0o600), "r+") as counter:
         first = int(counter.read() or _PORTS.start)
         for _ in _PORTS:
             if first + count > _PORTS.stop:
                 first = _PORTS.start
+
             if all(port_is_free(port) for port in range(first, first + count)):
                 counter.seek(0)
                 counter.write(str(first + count))
                 return first
+
             first += 1
+
     raise LabError(f"There are no {count} consecutive free ports between {_PORTS.start} and {_PORTS.stop}.")
 
 

@@ -62,6 +62,7 @@ class FaultProxy:
             self._listener = socket.create_server(("127.0.0.1", listen_on), backlog=_BACKLOG)
         except OSError as error:
             raise ListenError(f"Cannot listen on 127.0.0.1:{listen_on}: {error.strerror}.") from error
+
         self._listener.setblocking(False)
         self.port: int = self._listener.getsockname()[1]
         self._connections: set[ProxiedConnection] = set()
@@ -245,6 +246,7 @@ class FaultProxy:
             reset_on_close(connection)
             connection.close()
             return
+
         connection.setblocking(False)
         proxied = ProxiedConnection(connection)
         self._connections.add(proxied)
@@ -266,21 +268,26 @@ class FaultProxy:
         while data := await self._read(client):
             if proxied.is_half_open:
                 continue
+
             data_before_cut, cut_now = self._truncate_at_cut(data, responses=False)
             try:
                 await server.send(data_before_cut)
             except OSError:
                 if not self._drops_responses(proxied):
                     raise
+
                 proxied.is_half_open = True
             else:
                 self.sent += len(data_before_cut)
+
             if self._freeze_at is not None and self.sent >= self._freeze_at:
                 self._freeze_at = None
                 self._flowing.clear()
+
             if cut_now:
                 await server.wait_until_delivered()
                 self._clear_limit_and_cut(responses=False)
+
         server.writer.write_eof()
 
     async def _forward_responses(self, proxied: ProxiedConnection, client: Endpoint, server: Endpoint) -> None:
@@ -290,6 +297,7 @@ class FaultProxy:
                     proxied.lost_data = True
                     self.lost += len(data)
                     continue
+
                 data_before_cut, cut_now = self._truncate_at_cut(data, responses=True)
                 await client.send(data_before_cut)
                 self.received += len(data_before_cut)
@@ -299,6 +307,7 @@ class FaultProxy:
         except OSError:
             if not self._drops_responses(proxied):
                 raise
+
         if self._drops_responses(proxied):
             proxied.lost_data = True
         else:
@@ -311,8 +320,10 @@ class FaultProxy:
         except OSError:
             await self._flowing.wait()  # A freeze also holds back resets.
             raise
+
         if self._delay:
             await asyncio.sleep(self._delay)
+
         await self._flowing.wait()
         return data
 
@@ -373,6 +384,7 @@ class FaultProxy:
         """Stop accepting and fill the accept queue, so that Linux drops new attempts (see tcp(7) and listen(2))."""
         if self._backlog_fillers or not self._listening:
             return
+
         self._loop.remove_reader(self._listener)
         self._listener.listen(0)
         for _ in range(4):  # The queue has room for one or two connections.
@@ -388,9 +400,11 @@ class FaultProxy:
     def _stop_blackhole(self) -> None:
         if not self._backlog_fillers:
             return
+
         filler_addresses = {filler.getsockname() for filler in self._backlog_fillers}
         for filler in self._backlog_fillers:
             filler.close()
+
         self._backlog_fillers.clear()
         self._listener.listen(_BACKLOG)
         with suppress(BlockingIOError):
@@ -400,6 +414,7 @@ class FaultProxy:
                     connection.close()
                 else:
                     self._handle_client(connection)
+
         self._loop.add_reader(self._listener, self._accept)
 
     def _heal(self) -> None:
@@ -410,10 +425,13 @@ class FaultProxy:
             # would answer the other side's keepalive probes forever.
             if sys.platform == "linux":
                 endpoint.set_option(socket.TCP_KEEPIDLE, struct.pack("i", 1), level=socket.IPPROTO_TCP)
+
             endpoint.set_option(socket.SO_KEEPALIVE, struct.pack("i", 1))
+
         for proxied in list(self._connections):
             if proxied.lost_data:
                 proxied.cut()
+
         self._dropping_responses = self._refusing = False
         self._bytes_until_cut = {True: None, False: None}
         self._freeze_at = None
@@ -452,6 +470,7 @@ class Endpoint:
                 unacknowledged = fcntl.ioctl(connection.fileno(), termios.TIOCOUTQ, b"\0\0\0\0")
                 if struct.unpack("i", unacknowledged) == (0,):
                     return
+
             await asyncio.sleep(0.001)
 
     def set_option(self, option: int, value: bytes, *, level: int = socket.SOL_SOCKET) -> None:

@@ -42,6 +42,7 @@ def check_folder(folder: Path) -> None:
             return
     except OSError as error:
         raise _unusable_folder_error(folder, error) from error
+
     raise ConfigError(
         f"--out {folder} is not empty and does not contain a lab run.",
         fix="Specify a new folder, or one that an earlier `pillarbox lab run` created.",
@@ -62,7 +63,8 @@ def prepare_folder(folder: Path) -> None:
 def _contains_lab_results(folder: Path) -> bool:
     """Return whether the lab wrote this folder, so that the files in `cells` are safe to delete."""
     # Other programs also write a `run.json`, so check its content. `pillarbox lab kafka` writes only `kafka.json`.
-    run, experiments = _try_read_json(folder / _RUN_FILE), _try_read_json(folder / "kafka.json")
+    run = _try_read_json(folder / _RUN_FILE)
+    experiments = _try_read_json(folder / "kafka.json")
     if run is not None:
         return isinstance(run, dict) and isinstance(run.get("facts"), dict) and run["facts"].get("is") == "RunFacts"
     return isinstance(experiments, list) and not (folder / _CELLS_FOLDER).exists()
@@ -90,6 +92,7 @@ def save_cell(folder: Path, cell: CellResult) -> None:
     def encode(value: object) -> str:
         if isinstance(value, TranslatableText) and value.arguments:
             messages[str(value)] = _encode_message(value)
+
         return str(value)
 
     data = msgspec.to_builtins(cell, str_keys=True, order="deterministic", enc_hook=encode)
@@ -160,8 +163,10 @@ def _read_file(path: Path) -> dict[str, Any]:
         raise ConfigError(message, fix=_WRONG_FOLDER_FIX) from error
     except (OSError, ValueError, RecursionError) as error:
         raise ConfigError(f"{path} cannot be read: {error}.", fix=_WRONG_FOLDER_FIX) from error
+
     if not isinstance(data, dict) or not isinstance(data.get("format"), int) or data["format"] > FORMAT_VERSION:
         raise ConfigError(f"{path} was not written by this release of the lab.", fix=_WRONG_FOLDER_FIX)
+
     return data
 
 
@@ -174,7 +179,8 @@ def _encode_message(text: TranslatableText) -> dict[str, Any]:
 
 
 def _decode_message(data: Mapping[str, Any]) -> TranslatableText:
-    message_id, plural_id = data["id"], data["plural_id"]
+    message_id = data["id"]
+    plural_id = data["plural_id"]
     arguments = {
         name: _decode_message(value) if isinstance(value, dict) else value for name, value in data["arguments"].items()
     }
@@ -230,6 +236,7 @@ def write_atomically(path: Path, text: str) -> None:
             file.write(text)
             file.flush()
             os.fsync(file.fileno())
+
         os.chmod(temporary_path, 0o644)  # mkstemp creates a private file, but reports are meant to be shared
         os.replace(temporary_path, path)
     except BaseException:

@@ -10,8 +10,10 @@ SIGKILL: Final = 9
 
 if sys.platform == "win32":
     # Windows does not have these signals. `processes.spawn_server` suspends and resumes the process instead.
-    SIGSTOP, SIGCONT = 19, 18
+    SIGSTOP = 19
+    SIGCONT = 18
     TERMINATION_SIGNALS: Final = (signal.SIGTERM, signal.SIGBREAK)
 else:
-    SIGSTOP, SIGCONT = signal.SIGSTOP, signal.SIGCONT
+    SIGSTOP = signal.SIGSTOP
+    SIGCONT = signal.SIGCONT
     TERMINATION_SIGNALS: Final = (signal.SIGTERM, signal.SIGHUP)

@@ -115,12 +115,14 @@ def _describe(
         clauses.append(state.value)
     if copies != 0 or any(applied.values()):  # a consumer may have received the event
         clauses += [_describe_consumer(consumer, times) for consumer, times in applied.items()]
+
     description = reduce(lambda first, second: gettext("{first}; {second}", first=first, second=second), clauses)
     names = [
         OUTCOME_NAMES[outcome] for outcome in FaultResult if outcome in outcomes and outcome is not FaultResult.NOTHING
     ]
     if not names:
         return gettext("{description}.", description=description)
+
     return gettext("{description}: {outcomes}.", description=description, outcomes=join_with_commas(names))
 
 
@@ -190,7 +192,9 @@ def tally_outcomes(
         applied: The event ID of each row that the consumer wrote.
         deliveries: The number of messages that the consumer received, if known.
     """
-    committed, copies, effects = set(orders), Counter(published), Counter(applied)
+    committed = set(orders)
+    copies = Counter(published)
+    effects = Counter(applied)
     # There is only one consumer, so its name is left empty below.
     outcomes = Counter(
         outcome

@@ -83,12 +83,15 @@ class LoopThread:
                 cleanup.close()
             if os.getpid() == self._pid and not self._thread.is_alive():
                 self._loop.close()
+
             self._stopped = True
             return
+
         self._stopped = True
         if cleanup is not None:
             with suppress(TimeoutError, OSError):  # stop even if the server does not respond
                 asyncio.run_coroutine_threadsafe(cleanup, self._loop).result(seconds)
+
         self._may_exit = True
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(seconds)
@@ -109,9 +112,11 @@ class LoopThread:
                 except (SystemExit, KeyboardInterrupt) as error:
                     # asyncio lets these exceptions stop the loop, which would silently stall all other tasks.
                     _log.error("a task of %s raised %r", self._name, error)
+
             tasks = asyncio.all_tasks(self._loop)
             for task in tasks:
                 task.cancel()
+
             if tasks:
                 self._loop.run_until_complete(asyncio.wait(tasks, timeout=1.0))
         finally:
@@ -259,7 +264,9 @@ class ThreadedSource(ABC):
                 remaining = until - time.monotonic()
                 if remaining <= 0:
                     return []
+
                 self._changed.wait(remaining)
+
             messages = [self._buffer.popleft() for _ in range(min(limit, len(self._buffer)))]
             self.buffered_bytes -= sum([len(incoming.body) for incoming in messages])
             return messages
@@ -344,6 +351,7 @@ class ThreadedSource(ABC):
                     self._outage.record_success()
                     if not self._first_attempt.done():
                         self._first_attempt.set_result(None)
+
                     reason = await self.receive_until_lost()
                     self._outage.record_failure(f"the subscription was lost: {reason}", 0.0)
                 except client_errors as failure:
@@ -352,7 +360,9 @@ class ThreadedSource(ABC):
                         await self.disconnect()
                         self._first_attempt.set_exception(error)
                         return
+
                     self._outage.record_failure(error, 0.0)
+
                 await self.disconnect()
                 await self.request_leases(())  # Another process may still reach the broker.
                 consecutive_failures += 1

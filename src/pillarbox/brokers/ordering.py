@@ -129,7 +129,9 @@ def publish_one_by_one(
         ...         print(message.event_type, "to", message.destination)
         ...         return Confirmed()
     """
-    batch, blocked, deadline = MessageBatch(messages, unordered), BlockedKeys(), time.monotonic() + seconds
+    batch = MessageBatch(messages, unordered)
+    blocked = BlockedKeys()
+    deadline = time.monotonic() + seconds
     outcomes: list[Outcome] = []
     for index, message in enumerate(messages):
         key = batch.ordering_key(index)
@@ -144,9 +146,12 @@ def publish_one_by_one(
                 Unknown(reason, certain=_proves_outage(error), cause=cause_of(error)),
                 *[Unavailable(reason, cause=cause_of(error))] * len(messages[index + 1 :]),
             ]
+
         if not isinstance(outcome, Confirmed):
             blocked.block(key, message)
+
         outcomes.append(outcome)
+
     return outcomes
 
 
@@ -180,12 +185,15 @@ class ChainedBatch(AwaitedBatch):
                 if previous is not None:
                     self.successors[previous] = index
                     continue
+
             ready.setdefault(message.destination, []).append(index)
+
         return ready
 
     def confirm(self, indexes: Iterable[int], outcome: Confirmed) -> list[int]:
         """Confirm the messages that have no outcome yet. Return their successors, which can now be sent."""
-        outcomes, successors = self.outcomes, self.successors
+        outcomes = self.outcomes
+        successors = self.successors
         unblocked = []
         for index in indexes:
             if outcomes[index] is None:
@@ -193,6 +201,7 @@ class ChainedBatch(AwaitedBatch):
                 self.pending -= 1
                 if successors and index in successors:
                     unblocked.append(successors.pop(index))
+
         self._set_done_if_complete()
         return unblocked
 
@@ -200,7 +209,8 @@ class ChainedBatch(AwaitedBatch):
         """Set ``outcome`` on the messages that have no outcome yet, and withhold all their successors."""
         for index in indexes:
             if self.set_outcome(index, outcome) and index in self.successors:
-                withheld_outcome, successor = withheld_behind(self.messages[index]), self.successors.pop(index, None)
+                withheld_outcome = withheld_behind(self.messages[index])
+                successor = self.successors.pop(index, None)
                 while successor is not None:
                     self.set_outcome(successor, withheld_outcome)
                     successor = self.successors.pop(successor, None)
@@ -270,7 +280,8 @@ class SendQueue:
     def begin(self, batch: QueuedBatch) -> None:
         self.batches.append(batch)
         for index, message in enumerate(batch.messages):
-            queued, key = QueuedMessage(batch, index), batch.ordering_key(index)
+            queued = QueuedMessage(batch, index)
+            key = batch.ordering_key(index)
             if key is None:
                 self.ready.append(queued)
             elif (blocked := self._blocked_outcome(key)) is not None:
@@ -281,6 +292,7 @@ class SendQueue:
             else:
                 self._waiting[key] = deque()
                 self.ready.append(queued)
+
         self._finish_batches()
 
     def next_message(self) -> QueuedMessage | None:
@@ -296,12 +308,14 @@ class SendQueue:
         """Confirm a message, and make the next message of its key ready."""
         if not self._set_outcome(queued, outcome):
             return
+
         key = queued.key
         if key is not None and key in self._waiting:
             if self._waiting[key]:
                 self.ready.append(self._waiting[key].popleft())
             else:
                 del self._waiting[key]
+
         self._finish_batches()
 
     def fail(self, queued: QueuedMessage, outcome: Outcome) -> None:
@@ -372,8 +386,10 @@ def murmur2(data: bytes) -> int:
         k = int.from_bytes(data[start : start + 4], "little") * _MULTIPLIER & _MASK
         k = (k ^ (k >> 24)) * _MULTIPLIER & _MASK
         h = (h * _MULTIPLIER & _MASK) ^ k
+
     if aligned_length < length:
         h = (h ^ int.from_bytes(data[aligned_length:], "little")) * _MULTIPLIER & _MASK
+
     h = (h ^ (h >> 13)) * _MULTIPLIER & _MASK
     return h ^ (h >> 15)
 

@@ -65,19 +65,23 @@ class ResolvedBroker:
             return broker
         if isinstance(broker, BrokerWithOptions):
             return replace(cls.of(broker.url), options=broker.options)
+
         if isinstance(broker, str):
             scheme = scheme_of(broker)
             return cls(scheme, get_adapter(scheme), broker)
+
         from pillarbox.brokers.database.publisher import DatabasePublisher  # not needed for a URL
 
         if isinstance(broker, HasEventBroker) and broker.event_broker:
             return replace(broker.event_broker, custom_publisher=broker)
         if isinstance(broker, DatabasePublisher) and isinstance(broker.location, str):  # `erase` must find it.
             return replace(cls.of(broker.location), custom_publisher=broker)
+
         if isinstance(broker, Broker):
             create_source = broker.source
             adapter = BrokerAdapter(source=lambda url, consumer, sources, **_: create_source(consumer, sources))
             return cls(adapter=adapter, custom_publisher=broker)
+
         return cls(custom_publisher=broker)
 
     @property
@@ -124,14 +128,17 @@ class ResolvedBroker:
             InvalidUrlError: The adapter does not have this function (PB-002).
             MissingDependencyError: The client library is not installed (PB-003).
         """
-        function, client = getattr(self.adapter, name), self.adapter.client_module
+        function = getattr(self.adapter, name)
+        client = self.adapter.client_module
         if function is None:
             fix = "Use the URL of a broker that supports this, such as kafka:// or amqp://."
             raise InvalidUrlError(f"The adapter for {self.scheme!r} URLs has no `{name}` function.", fix=fix)
+
         with explain_missing_module(client, f"{self.scheme}://", self.adapter.requirement or client):
             if client:
                 # Two threads that begin with different submodules of the client could each see it half initialized.
                 import_module(client)
+
             return cast("Callable[..., Any]", resolve_name(function) if isinstance(function, str) else function)
 
     def load(self, name: Factory | Hook) -> Callable[..., Any]:
@@ -144,11 +151,13 @@ class ResolvedBroker:
             return self.custom_publisher.with_event_broker(replace(self, custom_publisher=None))
         if self.custom_publisher is not None:
             return cast("Publisher", self.custom_publisher)
+
         try:
             return cast("Publisher", self.load("publisher")(timeout=timeout, **self.options))
         except TypeError as error:
             if not self.options:
                 raise
+
             raise ConfigError(
                 f"The options {', '.join(self.options)} are not valid for {mask_whole_url(self.url)}: {error}.",
                 fix="Remove them. Settings for the Kafka client belong in broker_options={'config': {...}}.",
@@ -161,6 +170,7 @@ class ResolvedBroker:
         except TypeError as error:
             if not (self.url and self.options):
                 raise
+
             raise InvalidConsumerError(
                 f"Consumer {consumer!r} has options ({', '.join(self.options)}) that are not valid for"
                 f" {self.scheme}://: {error}.",

@@ -66,15 +66,18 @@ def parse_broker_url(url: str, *, example: str, default_port: int) -> BrokerUrl:
             f"The {scheme}: URL has a '#', or an '@' after its hosts.",
             fix="Percent-encode special characters in user and password: # is %23, @ is %40, / is %2F, ? is %3F.",
         )
+
     credentials, _, addresses = (netloc or "").rpartition("@")
     user, colon, password = credentials.partition(":")
     if not addresses:
         raise InvalidUrlError(f"The {scheme}: URL has no host.", fix=fix)
+
     options = parse_qsl(query or "", keep_blank_values=True)
     if repeated := [
         name for name in (*TLS_OPTIONS, "tls", "security.protocol") if _count_distinct_values(options, name) > 1
     ]:
         raise InvalidUrlError(f"The {scheme}: URL sets {repeated[0]} to different values.", fix="Set the option once.")
+
     return BrokerUrl(
         scheme,
         unquote(user) if credentials else None,
@@ -109,6 +112,7 @@ def load_password(parts: BrokerUrl) -> Reloading[str | None]:
     path = parts.options.get(PASSWORD_FILE)
     if path is None:
         return Reloading((), lambda: parts.password)
+
     if parts.password is not None or parts.user is None:
         raise InvalidUrlError(
             f"{parts.redacted} has {PASSWORD_FILE} and {'no user' if parts.user is None else 'a password as well'}.",
@@ -131,12 +135,15 @@ def load_tls_context(parts: BrokerUrl) -> Reloading[ssl.SSLContext]:
     options = parts.options
     if empty := [name for name in TLS_OPTIONS if options.get(name) == ""]:
         raise InvalidUrlError(f"{parts.redacted}: {empty[0]} is empty.", fix=f"Give {empty[0]} a value, or remove it.")
+
     if "key" in options and "cert" not in options:
         raise InvalidUrlError(
             f"{parts.redacted} has key but no cert.", fix="Add cert, the file of the client's certificate."
         )
+
     if "ca" in options and not parse_bool_option(parts, "verify", default=True):
         raise InvalidUrlError(f"{parts.redacted} has ca, which verify=no would ignore.", fix="Remove one of them.")
+
     file_options = TLS_OPTIONS[:3]
     paths = [parts.options[name] for name in file_options if name in parts.options]
     return Reloading(paths, lambda: _create_tls_context(parts))
@@ -161,9 +168,11 @@ def _create_tls_context(parts: BrokerUrl) -> ssl.SSLContext:
             f"{parts.redacted}: the TLS files cannot be read: {error}.",
             fix="Check the files named by ca, cert and key.",
         ) from error
+
     if not parse_bool_option(parts, "verify", default=True):
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
+
     return context
 
 
@@ -188,14 +197,18 @@ def _parse_host(address: str, scheme: str, fix: str, default_port: int) -> tuple
         host, closed, rest = address[1:].partition("]")
         if not closed:
             raise InvalidUrlError(f"The {scheme}: URL has a '[' without its ']'.", fix=fix)
+
         port = rest.removeprefix(":")
     else:
         host, _, port = address.partition(":")
+
     if not host or host.strip() != host:
         raise InvalidUrlError(f"The {scheme}: URL has an empty host name.", fix=fix)
+
     if port and not (port.isascii() and port.isdecimal() and 0 < int(port) < 65536):
         # An unescaped '?' or '/' in a password can make user:password parse as host:port, so do not show the port.
         raise InvalidUrlError(f"The {scheme}: URL has a port that is not a number from 1 to 65535.", fix=fix)
+
     return host, int(port) if port else default_port
 
 

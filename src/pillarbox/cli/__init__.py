@@ -32,7 +32,8 @@ def main(
 
     arguments = list(sys.argv[1:] if arguments is None else arguments)
     prepare_streams()
-    program, options = PROGRAM.set(name or "pillarbox"), OPTIONS.set(())
+    program = PROGRAM.set(name or "pillarbox")
+    options = OPTIONS.set(())
     try:
         from typer.main import get_command
 
@@ -51,6 +52,7 @@ def main(
     except OSError as error:
         if not is_disk_full_on_stdout(error):
             raise
+
         discard_stdout()
         print(f"error: the output cannot be written: {error.strerror}", file=sys.stderr)
         sys.exit(ExitCode.FAILED)

@@ -32,12 +32,14 @@ def configure_logging(settings: LogConfig) -> None:
 
     if "level" in settings.model_fields_set or _package_log.level == logging.NOTSET:
         _package_log.setLevel(settings.level.upper())
+
     others = [handler for handler in logging.root.handlers if not isinstance(handler, _StderrHandler)]
     if others == logging.root.handlers:
         handler = _StderrHandler(sys.stderr)
         handler.name = COMMAND_HANDLER_NAME
         handler.setFormatter(JsonFormatter() if settings.json_lines else TextFormatter())
         logging.root.addHandler(handler)
+
     if settings.json_lines and any(map(_may_write_to_console, [*others, *_package_log.handlers])):
         warn_once("--log-json does not change the format of the application's own log handlers")
 
@@ -45,7 +47,8 @@ def configure_logging(settings: LogConfig) -> None:
 @contextmanager
 def restore_logging() -> Iterator[None]:
     """Undo `configure_logging` after the block, because the process continues after Django's ``call_command``."""
-    level, handlers = _package_log.level, logging.root.handlers[:]
+    level = _package_log.level
+    handlers = logging.root.handlers[:]
     try:
         yield
     finally:
@@ -61,6 +64,7 @@ class _StderrHandler(logging.StreamHandler[TextIO]):
     def emit(self, record: logging.LogRecord) -> None:
         if _is_printed_below_root(record):
             return
+
         others = [handler for handler in logging.root.handlers if handler is not self]
         if record.name.partition(".")[0] == "pillarbox":
             if not any(map(_may_write_to_console, [*others, *_package_log.handlers])):
@@ -118,6 +122,8 @@ class JsonFormatter(logging.Formatter):
         for name, value in vars(record).items():
             if name not in _STANDARD_ATTRIBUTES:
                 entry[name] = mask_text(value) if isinstance(value, str) else value
+
         if record.exc_text:
             entry["exception"] = record.exc_text
+
         return printable_json(json.dumps(entry, ensure_ascii=False, default=lambda value: mask_text(str(value))))

@@ -35,12 +35,15 @@ def select_failures(context: CommandContext, consumer: str | None) -> dict[str, 
     from pillarbox.support.config import Config
     from pillarbox.support.config.models import DEFAULT_OUTBOX
 
-    outboxes, inboxes = context.settings_by_outbox(), [*(context.values["inbox"] or ())]
+    outboxes = context.settings_by_outbox()
+    inboxes = [*(context.values["inbox"] or ())]
     if context.application and (context.database, context.outbox) == (None, None):
         defined = context.application.consumers()
         inboxes += [defined[name]._runtime.database_for_probe() for name in defined if consumer in (None, name)]
+
     if consumer is not None and inboxes:  # The outbox is not needed, and may be unavailable.
         outboxes = {DEFAULT_OUTBOX: Config(database=inboxes[0])}
+
     return assign_inboxes(outboxes, inboxes)
 
 
@@ -74,6 +77,7 @@ def _map_responding(
 
     if len(outboxes) == 1:
         return {name: work(outbox) for name, outbox in outboxes.items()}
+
     return map_concurrently(check_and_work, outboxes)
 
 
@@ -112,6 +116,7 @@ def combine(outcomes: Mapping[str, Result | PillarboxError]) -> Result:
         return results.popitem()[1]
     if not all(result.empty for result in results.values()):
         results |= {name: result._replace(code=ExitCode.OK) for name, result in results.items() if result.empty}
+
     results = dict(sorted(results.items(), key=lambda item: (_CODES_WORST_FIRST.index(item[1].code), item[1].empty)))
     entries = [
         {"outbox": name, "exit_code": result.code, "result": None, "error": None}

@@ -60,6 +60,7 @@ def wrap(prose: str, label: str = "", *, stderr: bool = False) -> list[str]:
     """
     if not (sys.stderr if stderr else sys.stdout).isatty():
         return [label + prose]
+
     from rich.cells import cell_len  # A Chinese character takes two columns.
 
     width = shutil.get_terminal_size().columns - len(label)
@@ -69,6 +70,7 @@ def wrap(prose: str, label: str = "", *, stderr: bool = False) -> list[str]:
             lines[-1] = longer
         else:
             lines.append(word)
+
     first, *others = lines or [""]
     return [label + first, *(" " * len(label) + line for line in others)]
 
@@ -109,7 +111,8 @@ def progress(label: str) -> Iterator[Callable[[int, int | None], None]]:
     """
     from rich.progress import Progress
 
-    screen, printed_at = console(stderr=True), time.monotonic()
+    screen = console(stderr=True)
+    printed_at = time.monotonic()
 
     def print_line(done: int, total: int | None) -> None:
         nonlocal printed_at
@@ -121,6 +124,7 @@ def progress(label: str) -> Iterator[Callable[[int, int | None], None]]:
     if not screen.is_terminal or threading.current_thread() is not threading.main_thread():
         yield print_line
         return
+
     with Progress(*Progress.get_default_columns(), "{task.completed:,}", console=screen, transient=True) as bar:
         task = bar.add_task(label, total=None)
         yield lambda done, total: bar.update(task, completed=done, total=total)

@@ -43,6 +43,7 @@ def run_until_signaled(work: Callable[[], object], stop: Callable[[], None], tim
         thread = create_thread(target=run_work, name="pillarbox-work", daemon=True)
         thread.start()
         _supervise_thread(thread, signals, stop, timeout)
+
     if errors:
         raise errors[0]
 
@@ -55,10 +56,12 @@ def _supervise_thread(thread: threading.Thread, signals: list[int], stop: Callab
             log.info("%s: finishing the work in flight, for at most %g s", name, timeout)
             deadline = time.monotonic() + timeout
             stop()
+
         if len(signals) > 1:
             _force_exit("second signal: exiting immediately", 128 + signals[1])
         if deadline is not None and time.monotonic() >= deadline:
             _force_exit(f"not finished after {timeout:g} s: exiting", ExitCode.FAILED)
+
         thread.join(_POLL_INTERVAL)
 
 

@@ -188,7 +188,8 @@ def check_schema(connection: Connection, part: str = "outbox", naming: Naming | 
         SchemaMismatchError: The tables have a different schema version (PB-007).
         AccessDeniedError: Row level security hides the rows (PB-008).
     """
-    url, naming = mask_database_url(connection.engine.url), naming or naming_of(connection)
+    url = mask_database_url(connection.engine.url)
+    naming = naming or naming_of(connection)
     table = inbox_event.name if part == "inbox" else outbox_meta.name
     full_name = f"{naming.schema}.{naming.name(table)}" if naming.schema else naming.name(table)
     if not has_table(connection, table, naming):
@@ -198,10 +199,13 @@ def check_schema(connection: Connection, part: str = "outbox", naming: Naming | 
                 fix=f"Pass Outbox(schema={schemas[0]!r}), or add {schemas[0]} to the end of the search_path"
                 " (in a URL: ?options=-csearch_path%3DFIRST,SECOND). The user also needs USAGE on that schema.",
             )
+
         raise TablesMissingError(f"{url} has no table {full_name}.", fix=_format_install_advice(part, naming))
+
     check_row_security(connection, (inbox_metadata if part == "inbox" else outbox_metadata).tables, naming)
     if part == "inbox":
         return
+
     # This query must work with every schema version, so it selects only this column.
     version = connection.scalar(
         text(naming.with_schema(connection.dialect)("SELECT schema_version FROM pillarbox_meta"))
@@ -212,6 +216,7 @@ def check_schema(connection: Connection, part: str = "outbox", naming: Naming | 
             f"The table {full_name} in {url} is empty. Its row was deleted, or `pillarbox init` did not finish.",
             fix=_format_install_advice(part, naming),
         )
+
     if version != SCHEMA_VERSION:
         mismatch = f"The tables in {url} have schema version {version}, but this release works with {SCHEMA_VERSION}."
         raise SchemaMismatchError(mismatch)
@@ -249,10 +254,12 @@ def check_row_security(
     """
     if dialect_of(connection) is not POSTGRES:
         return
+
     qualify = naming.with_schema(connection.dialect)
     parameters = {"tables": [qualify(table) for table in tables], "blame_policies": include_tables_with_policies}
     if rows := connection.execute(text(_TABLES_WITH_HIDDEN_ROWS), parameters).all():
-        names, user = ", ".join(row[0] for row in rows), rows[0][1]
+        names = ", ".join(row[0] for row in rows)
+        user = rows[0][1]
         raise AccessDeniedError(
             f"Row level security hides the rows of {names} from the user {user}.",
             fix="Run `ALTER TABLE … DISABLE ROW LEVEL SECURITY`, or "
@@ -297,6 +304,7 @@ def check_id_allocation(connection: Connection, naming: Naming = PLAIN) -> None:
         version = str(connection.exec_driver_sql(dialect.version_query).scalar_one())
         if "tidb" not in version.lower():
             return
+
         table, create_table_sql = connection.exec_driver_sql(naming("SHOW CREATE TABLE pillarbox_event")).one()
         if not _TIDB_SINGLE_ALLOCATOR.search(create_table_sql):
             raise UnorderedIdsError(

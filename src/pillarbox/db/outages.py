@@ -71,6 +71,7 @@ class OutageTracker:
             is_first = self._started_at is None
             if self._started_at is None:
                 self._started_at, self._attempts = now, 0
+
             self._attempts += 1
             self.reason = mask_text(str(error)) or type(error).__name__
             self.cause = "access-denied" if isinstance(error, AccessDeniedError) else cause
@@ -84,6 +85,7 @@ class OutageTracker:
                 unexpected = error if isinstance(error, Exception) and not isinstance(error, PillarboxError) else None
                 template = "%s waits for %s%s: %s"
                 self._log.warning(template, self._waiter, self._dependency, so_far, self.reason, exc_info=unexpected)
+
         return min(max(min_delay, duration if isinstance(error, AccessDeniedError) else duration / 8), MAX_RETRY_DELAY)
 
     def record_success(self) -> None:

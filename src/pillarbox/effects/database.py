@@ -75,12 +75,14 @@ class EffectDatabase:
     def write(self, work: Callable[[Connection], T]) -> T:
         if in_greenlet():
             return await_only(asyncio.to_thread(self.write, work))
+
         database = self._resolve()
         try:
             return self._choose_transactions(database).write(work)
         except DatabaseBusyError as error:
             if parse_url(url_of(database)).get_backend_name() != "sqlite":
                 raise
+
             raise _single_writer_error() from error
 
     def _resolve(self) -> Database:
@@ -91,9 +93,11 @@ class EffectDatabase:
             return outer
         if isinstance(database, Engine) and is_borrowing(database):  # the connection of a Django test
             return Transactions(database)
+
         if isinstance(database, Engine) and is_in_memory(database.url):  # No other engine can see this database.
             _require_no_transaction(database)
             return Transactions(database.execution_options(schema_translate_map=None))
+
         key = os.getpid(), database_key(database)
         self._pool = pool = _pools.get(key) or _pools.setdefault(key, _Pool(database))
         return pool.transactions

@@ -61,6 +61,7 @@ def to_binary(headers: Iterable[tuple[str, str]], source: str) -> list[tuple[str
             converted.append((name, value))
             if name in _TRACE:
                 converted.append((_TRACE[name], value))
+
     return converted
 
 
@@ -76,14 +77,17 @@ def to_plain(headers: Mapping[str, str]) -> dict[str, str]:
     """
     if not is_cloudevent(headers):
         return dict(headers)
+
     remaining_headers = {name: value for name, value in headers.items() if name not in (SPEC_VERSION, OUTBOX_SOURCE)}
     converted = {}
     for plain_name, name in NAMES.items():
         # The subject counts as an aggregate ID only if the event also has an aggregate type.
         if name in remaining_headers and (name != _SUBJECT or "aggregateType" in converted):
             converted[plain_name] = remaining_headers.pop(name)
+
     for plain_name, name in _TRACE.items():
         if name in remaining_headers:
             value = remaining_headers.pop(name)
             remaining_headers.setdefault(plain_name, value)
+
     return remaining_headers | converted

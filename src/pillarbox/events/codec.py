@@ -65,8 +65,10 @@ def _find_colliding_keys(payload: object) -> tuple[object, ...] | None:
             is_converted = is_converted or type(name) is not str
             if type(child) not in _SCALARS:
                 pending.append(((*path, name), child))
+
         if is_converted and isinstance(value, dict) and len(set(map(_format_key, value))) < len(value):
             return path
+
     return None
 
 
@@ -89,11 +91,13 @@ def encode_payload(payload: object, content_type: str, *, event_type: str) -> by
     cls: Any = type(payload)
     if field_names(cls) is None and find_declared_type(cls) is None:
         return encode(payload, event_type=event_type)
+
     if content_type != JSON and not is_json(content_type):
         raise InvalidEventError(
             f"The payload of {event_type!r} is encoded as JSON, but its content type is {content_type!r}.",
             fix="Leave content_type out, use one that ends in +json, or encode the payload yourself and pass bytes.",
         )
+
     body = _encode(payload, event_type, _encode_unknown_type)
     try:
         path = find_difference(payload, _decode(body, cls))
@@ -104,12 +108,14 @@ def encode_payload(payload: object, content_type: str, *, event_type: str) -> by
             f"{f'{format_path((field,))}: ' if field else ''}{_describe_error(error)}.",
             fix=_ROUND_TRIP_FIX,
         ) from error
+
     if path is not None:
         raise SerializationError(
             f"The payload of {event_type!r} would change on its way to a handler: {format_path(path)} of "
             f"{cls.__qualname__} has a different value or type after it is encoded as JSON and decoded.",
             fix=_ROUND_TRIP_FIX,
         )
+
     return body
 
 
@@ -120,6 +126,7 @@ def encode_with_codec(payload: object, codec: Codec, content_type: str | None, *
             f"The codec of {event_type!r} cannot be used with the content type {content_type or codec.content_type!r}.",
             fix="Leave the event's content_type out, and give the codec a content type that is not JSON.",
         )
+
     fix = "Make the class's fields and values match the codec's schema."
     try:
         body = bytes(codec.encode(payload))
@@ -131,12 +138,14 @@ def encode_with_codec(payload: object, codec: Codec, content_type: str | None, *
             f"{type(codec).__name__} cannot encode and decode the payload of {event_type!r}: {_describe_error(error)}.",
             fix=fix,
         ) from error
+
     if path is not None:
         raise SerializationError(
             f"The payload of {event_type!r} would change on its way to a handler: {format_path(path)} has a different "
             f"value or type after {type(codec).__name__} encodes and decodes it.",
             fix=fix,
         )
+
     return body
 
 
@@ -168,12 +177,15 @@ def _find_unencodable_field(value: Any, hook: Callable[[Any], object]) -> tuple[
             try:  # Let a Pydantic model encode the field, because the model may have a custom serializer for it.
                 _to_json(value.model_dump(mode="json", include={name}) if is_model else child, hook)
             except _ENCODING_ERRORS:
-                path, value = (*path, name), child
+                path = (*path, name)
+                value = child
                 break
         else:
             break
+
         if is_model:
             break
+
     return path
 
 
@@ -225,12 +237,14 @@ def find_decoding_problem(into: Any) -> str | None:
     """Return the reason why this type cannot be decoded (a union of two dataclasses, for example), or None."""
     if hasattr(into, "model_validate_json"):
         return None
+
     try:
         msgspec.json.Decoder(into, dec_hook=_decode_unknown_type)
     except TypeError as error:
         return _describe_error(error)
     except NameError:
         return None  # An annotation names a type that is not defined yet, so it cannot be checked now.
+
     return None
 
 
@@ -337,15 +351,19 @@ def get_children(value: Any) -> dict[Any, Any] | None:
     if (names := field_names(cls)) is None:
         if isinstance(value, dict):
             return value
+
         return dict(enumerate(value)) if isinstance(value, (list, tuple)) else None
+
     if not hasattr(cls, "__pydantic_validator__") or dataclasses.is_dataclass(cls):
         return {name: getattr(value, name, _MISSING) for name in names}
+
     # Avoid getattr. On an expired SQLModel row, it would run a query and load a value that was not encoded.
     stored = value.__dict__
     fields = {name: stored.get(name, _MISSING) for name in names}
     for extra_fields in (getattr(value, "__pydantic_extra__", None), getattr(value, "__pydantic_private__", None)):
         if extra_fields:
             fields.update(extra_fields)
+
     return fields
 
 
@@ -372,15 +390,18 @@ def find_difference(sent: Any, received: Any) -> tuple[object, ...] | None:
     expected = get_children(sent)
     if expected is None or not _is_same_kind(sent, received):
         return None if _is_same_value(sent, received) else ()
+
     actual = get_children(received) or {}
     if expected.keys() != actual.keys():
         return (next(iter(expected.keys() ^ actual.keys())),)
+
     for name, value in expected.items():
         if type(value) in _SCALARS:
             if value != actual[name]:
                 return (name,)
         elif (path := find_difference(value, actual[name])) is not None:
             return (name, *path)
+
     return None
 
 
@@ -408,13 +429,16 @@ def error_text(error: BaseException) -> str:
     """
     if _is_pydantic_validation_error(error):
         return _format_pydantic_error(error)
+
     text = str(error)
     if not isinstance(error, msgspec.ValidationError):
         return text
+
     _, separator, path = text.rpartition(" - at `$")
     location = separator + path if separator and path.endswith("`") else ""
     if _is_pydantic_validation_error(error.__cause__):  # a model inside a dataclass or Struct
         return _format_pydantic_error(error.__cause__) + location
+
     match = _MSGSPEC_MESSAGE_WITH_VALUE.match(text)
     return match[0] + location if match else text
 

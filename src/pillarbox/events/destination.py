@@ -83,15 +83,20 @@ def destinations(to: To) -> tuple[Destination, ...]:
     """Validate a ``to=`` argument and convert it to a tuple of destinations."""
     if isinstance(to, str):
         return (Topic(to),)
+
     if isinstance(to, Destination):
         if to.routing_key is None:
             return (Topic(to.name),)
+
         return (Exchange(to.name, to.routing_key),)
+
     if isinstance(to, (list, tuple)):
         parsed = tuple(destination for item in to for destination in destinations(item))
         if not parsed:
             raise NoDestinationError("The list of destinations is empty.")
         if len(set(parsed)) != len(parsed):
             raise NoDestinationError(f"A destination is listed twice: {[item.name for item in parsed]}.")
+
         return parsed
+
     raise NoDestinationError(f"`to` takes a topic name, Topic, Exchange or a list of them, got {type(to).__name__}.")

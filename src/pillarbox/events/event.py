@@ -93,6 +93,7 @@ def to_message(
             f"add() takes an Event, got {type(event).__name__}.",
             fix="Wrap it: Event(payload, aggregate=(…)).",
         )
+
     type_name, version = get_event_type(event)
     aggregate_type, aggregate_id = _encode_aggregate(event, type_name)
     body = event.payload
@@ -102,21 +103,26 @@ def to_message(
                 f"The payload of {type_name!r} is bytes, but the event has no content type.",
                 fix="Pass Event(..., content_type='application/…').",
             )
-        content_type, payload = check_name("content type", event.content_type), bytes(body)
+
+        content_type = check_name("content type", event.content_type)
+        payload = bytes(body)
     elif (codec := find_codec(body.__class__)) is not None:
         content_type = check_name("content type", codec.content_type)
         payload = encode_with_codec(body, codec, event.content_type, event_type=type_name)
     else:
         content_type = check_name("content type", event.content_type or JSON)
         payload = encode_payload(body, content_type, event_type=type_name)
+
     if len(payload) > max_payload_bytes:
         raise PayloadTooLargeError(
             f"The payload of {type_name!r} has {len(payload):,} bytes, the limit is {max_payload_bytes:,}."
         )
+
     key = aggregate_id if event.key is None else check_name("key", event.key)
     own_headers = {} if event.ordered or key is None else {ORDERED: "false"}
     if (dead_letter_id := dead_letter_being_reported.get()) is not None:
         own_headers[DEAD_LETTER_OF] = dead_letter_id
+
     return Message(
         str(_choose_id(event, event_id)),
         type_name,
@@ -138,25 +144,30 @@ def _encode_aggregate(event: Event[object], type_name: str) -> tuple[str | None,
     aggregate = event.aggregate
     if aggregate is None:
         return None, None
+
     if not isinstance(aggregate, tuple) or len(aggregate) != 2:
         raise InvalidEventError(
             f"The aggregate of {type_name!r} must be (type, id), got {aggregate!r}.",
             fix="Pass a tuple such as ('order', order.id).",
         )
+
     aggregate_type, aggregate_id = aggregate
     if aggregate_id is None:
         raise AggregateIdMissingError(f"The aggregate id of {type_name!r} is None: ({aggregate_type!r}, None).")
+
     if isinstance(aggregate_id, bool) or not isinstance(aggregate_id, (str, int, UUID)):
         raise InvalidEventError(
             f"The aggregate id of {type_name!r} must be str, int or UUID, got {type(aggregate_id).__name__}.",
             fix="Convert it to a string.",
         )
+
     try:
         text = str(aggregate_id)
     except ValueError as error:  # CPython refuses to print ints of more than 4,300 digits
         raise InvalidEventError(
             f"The aggregate id of {type_name!r} has too many digits to convert to a string.", fix="Use a shorter ID."
         ) from error
+
     return check_name("aggregate type", aggregate_type), check_name("aggregate id", text)
 
 
@@ -183,6 +194,7 @@ def to_utc(name: str, value: object) -> datetime:
         raise InvalidEventError(
             f"{name} must be a datetime with a time zone, got {value!r}.", fix="Use datetime.now(timezone.utc)."
         )
+
     try:
         return value.astimezone(UTC)
     except OverflowError as error:
@@ -195,22 +207,27 @@ def _encode_headers(headers: Mapping[str, str] | None, own_headers: dict[str, st
     """Validate the user's headers, and encode them together with those that Pillarbox stores in the same column."""
     if not (headers or own_headers):
         return None
+
     headers = headers or {}
     if not isinstance(headers, Mapping):
         raise InvalidEventError(
             f"headers must be a mapping of strings, got {type(headers).__name__}.", fix="Pass a dict."
         )
+
     for name, value in headers.items():
         check_name("header name", name)
         if name in RESERVED_HEADERS:
             raise InvalidEventError(
                 f"The header {name!r} is reserved for Pillarbox.", fix="Choose another header name."
             )
+
         check_name(f"header {name!r}", value, allow_empty=True, max_length=MAX_HEADERS_BYTES)
+
     text = json.dumps({**headers, **own_headers}, ensure_ascii=False, separators=(",", ":"))
     if len(text.encode()) > MAX_HEADERS_BYTES:
         raise InvalidEventError(
             f"The headers have {len(text.encode()):,} bytes, the limit is {MAX_HEADERS_BYTES:,}.",
             fix="Move the data into the payload.",
         )
+
     return text

@@ -61,10 +61,13 @@ def read_standard_formats(
         ValueError: A structured CloudEvent is invalid.
     """
     fields = {_normalize_name(name): value for name, value in headers.items() if name not in _NOT_FOR_HANDLERS}
-    message_id, amqp_type = fields.pop(AMQP_MESSAGE_ID, None), fields.pop(AMQP_TYPE, None)
+    message_id = fields.pop(AMQP_MESSAGE_ID, None)
+    amqp_type = fields.pop(AMQP_TYPE, None)
     if cloudevents.SPEC_VERSION not in fields:
         if ID in fields:  # the only header that Debezium sends by default
-            body, key = _unwrap_connect_value(body), key and _unwrap_connect_key(key)
+            body = _unwrap_connect_value(body)
+            key = key and _unwrap_connect_key(key)
+
         fields, body = _unwrap_structured_cloudevent(fields, body)
 
     # Spring adds a new `id` header or message ID to each copy that it sends, so the event's own attributes come first.
@@ -74,11 +77,13 @@ def read_standard_formats(
         fields |= {name: attributes.get(name, "") for name in (_CLOUDEVENT_ID, cloudevents.OUTBOX_SOURCE)}
         if _PARTITION_KEY in fields:
             fields[_PARTITION_KEY] = escape_key(fields[_PARTITION_KEY])
+
         key = fields.get(_PARTITION_KEY) if key is None else key
         if not body and is_json(fields.get(CONTENT_TYPE, JSON)):
             body = b"{}"  # The data is optional.
     elif message_id and not (ID in fields and TYPE in fields):
         fields[ID] = message_id
+
     if amqp_type:
         fields.setdefault(TYPE, amqp_type)
 
@@ -87,6 +92,7 @@ def read_standard_formats(
     fields[OCCURRED_AT] = format_utc(_choose_time(fields.get(OCCURRED_AT), fields.pop(BROKER_TIMESTAMP, None)))
     if not fields.get(VERSION, "1").isdecimal():  # Another producer's version can be any text, such as "2.1".
         fields["originalSchemaVersion"] = fields.pop(VERSION)
+
     return fields, body, key
 
 
@@ -96,10 +102,12 @@ def assign_event_id(fields: dict[str, str], key: str | None, source: str) -> Non
     Producers use row numbers and order numbers as IDs, so messages are the same event only if their type and key are
     equal too. A CloudEvent's ID belongs to its source. Any other ID, except a UUID, belongs to its topic or queue.
     """
-    producer_id, cloudevent_source = fields[ID], fields.get(cloudevents.SOURCE)
+    producer_id = fields[ID]
+    cloudevent_source = fields.get(cloudevents.SOURCE)
     is_cloudevent_id = fields.pop(_CLOUDEVENT_ID, None) == producer_id and bool(cloudevent_source)
     if fields.pop(cloudevents.OUTBOX_SOURCE, None) == cloudevent_source and is_cloudevent_id and is_uuid(producer_id):
         return  # Another program has converted an outbox's CloudEvent, for example to structured mode.
+
     topic = None if is_cloudevent_id or is_uuid(producer_id) else fields.get(NATS_SUBJECT, source)
     fields[ID] = derive_id(producer_id, fields.get(TYPE), key, cloudevent_source, topic)
     fields[ORIGINAL_ID] = escape_invalid_bytes(producer_id)
@@ -128,12 +136,15 @@ def _unwrap_structured_cloudevent(headers: dict[str, str], body: bytes) -> tuple
     members = _read_json(body, dict[str, msgspec.Raw]) if b'"specversion"' in body else None
     if not members or not members.keys() >= {"specversion", "source"}:
         return headers, body
+
     members = {name: bytes(value) for name, value in members.items() if bytes(value) != b"null"}
-    data, data_base64 = members.pop("data", b""), members.pop("data_base64", None)
+    data = members.pop("data", b"")
+    data_base64 = members.pop("data_base64", None)
     attributes = {_normalize_name(f"ce_{name}"): _unquote(value).decode() for name, value in members.items()}
     content_type = attributes.setdefault(MEDIA_TYPE, _BINARY if data_base64 else JSON)
     if data_base64:
         return headers | attributes, b64decode(_unquote(data_base64), validate=True)
+
     return headers | attributes, data if is_json(content_type) else _unquote(data)
 
 

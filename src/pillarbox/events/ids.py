@@ -56,6 +56,7 @@ class EventIdGenerator:
             if os.getpid() != self._pid:
                 self._pid = os.getpid()
                 self._milliseconds = 0
+
             if now > self._milliseconds:
                 self._milliseconds = now
                 # The counter's top bit starts at 0, so the counter can grow by at least 2**73 before it overflows.
@@ -65,8 +66,11 @@ class EventIdGenerator:
                 if self._counter >> _COUNTER_BITS:
                     self._milliseconds += 1
                     self._counter = int.from_bytes(os.urandom(10), "big") >> (80 - _COUNTER_BITS + 1)
-            rand_a, rand_b = self._counter >> 62, self._counter & ((1 << 62) - 1)
-            version, variant = 0x7, 0b10
+
+            rand_a = self._counter >> 62
+            rand_b = self._counter & ((1 << 62) - 1)
+            version = 0x7
+            variant = 0b10
             return UUID(int=(self._milliseconds << 80) | (version << 76) | (rand_a << 64) | (variant << 62) | rand_b)
 
 

@@ -33,17 +33,21 @@ def check_name(field: str, value: object, *, allow_empty: bool = False, max_leng
         raise InvalidEventError(
             f"The {field} must be a string, got {type(value).__name__}.", fix=f"Pass the {field} as str."
         )
+
     if not value and not allow_empty:
         raise InvalidEventError(f"The {field} is empty.", fix=f"Pass a non-empty {field}.")
+
     if len(value) > max_length:
         raise InvalidEventError(
             f"The {field} has {len(value)} characters, the limit is {max_length}: {value[:40]!r}…",
             fix=f"Shorten the {field}.",
         )
+
     if "\0" in value:
         raise InvalidEventError(
             f"The {field} contains a NUL character: {value!r}.", fix="Remove it, because PostgreSQL cannot store it."
         )
+
     try:
         encoded = value.encode("utf-8")
     except UnicodeEncodeError as error:
@@ -51,9 +55,11 @@ def check_name(field: str, value: object, *, allow_empty: bool = False, max_leng
             f"The {field} contains a lone surrogate, which is not valid Unicode: {value!r}.",
             fix="Decode the input correctly first.",
         ) from error
+
     if field in _AMQP_SHORT_STRINGS and len(encoded) > MAX_NAME_LENGTH:
         raise InvalidEventError(
             f"The {field} has {len(encoded)} bytes, but AMQP allows only {MAX_NAME_LENGTH}.",
             fix=f"Shorten the {field}.",
         )
+
     return value

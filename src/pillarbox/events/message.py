@@ -99,6 +99,7 @@ def to_headers(message: Message) -> list[tuple[str, str]]:
         headers.append((AGGREGATE_TYPE, aggregate_type))
     if aggregate_id is not None:
         headers.append((AGGREGATE_ID, aggregate_id))
+
     if user_headers is not None:
         try:
             # msgspec is eight times faster than json, and with tracing enabled every event has headers.
@@ -106,6 +107,7 @@ def to_headers(message: Message) -> list[tuple[str, str]]:
         except (msgspec.DecodeError, UnicodeError):
             # A row that another program wrote can contain JSON that msgspec rejects but the json module accepts.
             headers.extend(json.loads(user_headers).items())
+
     return headers
 
 
@@ -138,16 +140,19 @@ def from_wire(
     headers = headers if isinstance(headers, dict) else dict(headers)
     plain_headers = headers.copy() if ID in headers else to_plain(headers)  # A CloudEvent has no such header.
     try:
-        event_id, event_type = storable_id(plain_headers.pop(ID)), plain_headers.pop(TYPE)
+        event_id = storable_id(plain_headers.pop(ID))
+        event_type = plain_headers.pop(TYPE)
     except KeyError as error:
         raise DeserializationError(
             f"A message on {source!r} has no {error.args[0]!r} header: it was not published by an outbox.",
             fix="Keep messages of other producers out of this topic or queue, or add the missing headers to them.",
         ) from error
+
     if not event_id:
         raise DeserializationError(
             f"A message on {source!r} has an empty event ID.", fix="Give every event a unique ID."
         )
+
     try:
         version = int(plain_headers.pop(VERSION, "1"))
         occurred_at = datetime.fromisoformat(plain_headers.pop(OCCURRED_AT))
@@ -157,8 +162,10 @@ def from_wire(
             plain_headers |= unpack_headers(plain_headers.pop(PACKED))
     except (KeyError, ValueError) as error:
         raise DeserializationError(f"Event {event_id} on {source!r} has invalid headers: {error!r}.") from error
+
     content_type = plain_headers.pop(CONTENT_TYPE, JSON)
-    aggregate_type, aggregate_id = plain_headers.pop(AGGREGATE_TYPE, None), plain_headers.pop(AGGREGATE_ID, None)
+    aggregate_type = plain_headers.pop(AGGREGATE_TYPE, None)
+    aggregate_id = plain_headers.pop(AGGREGATE_ID, None)
     key = plain_headers.pop(KEY, key)
     plain_headers.pop(ORDERED, None)
     user_headers = json.dumps(plain_headers, ensure_ascii=False, separators=(",", ":")) if plain_headers else None

@@ -61,6 +61,7 @@ def upcaster(cls: type, version: int) -> Callable[[U], U]:
             raise InvalidEventError(
                 f"{cls.__qualname__} already has an upcaster from version {version}.", fix="Remove one of the two."
             )
+
         setattr(cls, _ATTRIBUTE, {**upcasters, version: function})
         return function
 
@@ -82,12 +83,15 @@ def needs_upcast(into: object, event_type: str, version: int) -> bool:
     declared = find_declared_type(into)
     if declared is None or not isinstance(into, type) or declared.name != event_type or version == declared.version:
         return False
+
     if version > declared.version:
         if accepts_newer(into):
             return False
+
         raise NewerSchemaVersionError(
             f"The event has version {version} of {event_type!r}, but this consumer supports up to {declared.version}."
         )
+
     return any(version <= from_version < declared.version for from_version in get_upcasters(into))
 
 
@@ -122,4 +126,5 @@ def upcast(into: type, payload: Any, version: int) -> Any:
                 f"The upcaster {name} from version {from_version} failed: {type(error).__name__}: {error_text(error)}.",
                 fix="Fix the upcaster and replay the dead letter.",
             ) from error
+
     return payload

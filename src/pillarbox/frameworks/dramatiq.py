@@ -108,6 +108,7 @@ def send(session: Target | AsyncTarget, actor: Sendable, /, *args: Any, **kwargs
             f"got {type(actor).__name__}.",
             fix="Write send(session, actor, *args).",
         )
+
     outbox = _get_middleware().outbox
     event, to, available_at = _make_event(message)
     return run_in_session(
@@ -120,6 +121,7 @@ def _make_event(message: dramatiq.Message[Any]) -> OutgoingEvent:
     if delay := message.options.get("delay"):
         available_at = datetime.now(UTC) + (delay if isinstance(delay, timedelta) else timedelta(milliseconds=delay))
         message = message.copy(options={"delay": None})
+
     try:
         body = message.encode()
     except (TypeError, ValueError) as error:
@@ -127,6 +129,7 @@ def _make_event(message: dramatiq.Message[Any]) -> OutgoingEvent:
             f"The arguments of {message.actor_name} cannot be serialized: {error}.",
             fix="Pass IDs and plain values, not objects.",
         ) from error
+
     priority = message.options.get("broker_priority")
     event = Event(
         body,
@@ -173,6 +176,7 @@ def once(consumer: str, sessions: SessionFactory | None = None) -> Callable[[Fun
             ids: list[str] = []
             if message and _implements_actor(function, message.actor_name):
                 ids = [storable_id(str(message.message_id))]
+
             with (
                 handler.open_session(sessions or middleware.sessions) as session,
                 handler.transaction(session, ids) as new_ids,
@@ -181,6 +185,7 @@ def once(consumer: str, sessions: SessionFactory | None = None) -> Callable[[Fun
                 result = None if is_duplicate else handler.call(session, args, kwargs)
                 if message and ids and result is not None:
                     _check_result_is_not_piped(message)
+
                 return result
 
         return handler.wraps(run)
@@ -260,9 +265,11 @@ class DramatiqPublisher(Publisher):
             return Rejected(
                 "the event is not a Dramatiq message; other events need a separate outbox", scope="event", certain=True
             )
+
         try:
             self._broker.enqueue(decoded)
         except MiddlewareError as error:
             # Only this message failed. An uncaught exception would count as a broker outage and stop the whole batch.
             return Rejected(f"a middleware refused it: {type(error).__name__}: {error}")
+
         return Confirmed()

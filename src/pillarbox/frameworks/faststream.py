@@ -138,9 +138,11 @@ class BrokerOutbox:
         }
         if correlation_id:
             all_headers[CORRELATION_ID] = correlation_id
+
         event = replace(event, headers=all_headers, key=event.key if key is None else key)
         if to and hasattr(self._broker, "declare_queue"):  # detects RabbitBroker without importing its client
             to = _route_to_queues(to)
+
         return run_in_session(
             session, "publish()", lambda sync: self._outbox.add(sync, event, to, available_at=available_at)
         )
@@ -153,10 +155,12 @@ class BrokerOutbox:
             headers.update(
                 {name: current_message.headers[name] for name in _TRACE_HEADERS if name in current_message.headers}
             )
+
         if "opentelemetry.trace" in sys.modules:  # otherwise there cannot be a span
             from opentelemetry.propagate import inject
 
             inject(headers)
+
         return headers
 
 
@@ -224,6 +228,7 @@ def once(
                 return nullcontext(handler.check_session(kwargs.get(SESSION_PARAMETER)))
             if any(isinstance(value, (Session, AsyncSession)) for value in kwargs.values()):
                 raise _session_count_error(function, "two sessions")
+
             return handler.open_session(sessions)
 
         # A subscriber may raise AckMessage to report success. That must not roll back the transaction, so both
@@ -232,6 +237,7 @@ def once(
             ids = _take_event_ids()
             with open_session(kwargs) as session, handler.transaction(session, ids) as new_ids, suppress(AckMessage):
                 return handler.call(session, args, _remove_duplicates(kwargs, ids, new_ids))
+
             raise AckMessage
 
         async def run_async(*args: Any, **kwargs: Any) -> Any:
@@ -239,6 +245,7 @@ def once(
             async with open_session(kwargs) as session, handler.async_transaction(session, ids) as new_ids:
                 with suppress(AckMessage):
                     return await handler.call(session, args, _remove_duplicates(kwargs, ids, new_ids))
+
             raise AckMessage
 
         return _OnceCallWrapper(handler.wraps(run_async if inspect.iscoroutinefunction(function) else run), retry_delay)
@@ -291,19 +298,24 @@ class _OnceCallWrapper(CallWrapper):
         except AckMessage:
             if manual_ack:
                 await message.ack()
+
             raise
         except Exception as error:
             if self._retry_delay is not None and not isinstance(error, IgnoredException):
                 await asyncio.sleep(0 if self.is_test else self._retry_delay)
                 await message.nack()  # otherwise FastStream's default ack_policy would discard the message
+
             raise
+
         if manual_ack:
             await message.ack()
+
         return result
 
     async def _call_with_event_ids(self, message: StreamMessage[Any]) -> Any:
         # Do not use message_id. On Kafka it is the offset and timestamp, which differ when an event is sent again.
-        batch, raw = message.batch_headers or [message.headers], message.raw_message
+        batch = message.batch_headers or [message.headers]
+        raw = message.raw_message
         records = raw if isinstance(raw, (list, tuple)) else [raw] * len(batch)
         ids = [self._read_event_id(headers, record) for headers, record in zip(batch, records, strict=True)]
         if not all(ids):
@@ -311,6 +323,7 @@ class _OnceCallWrapper(CallWrapper):
                 f"A message for {self._name} has no header {ID!r}, so its duplicates cannot be recognized.",
                 fix="Publish it through the outbox, or with headers={'id': …}.",
             )
+
         token = _current_event_ids.set(ids)
         try:
             return await super().call_wrapped(message)
@@ -324,6 +337,7 @@ class _OnceCallWrapper(CallWrapper):
         headers = {name: _to_text(name, value) for name, value in raw_headers.items() if value is not None}
         if is_native(headers):
             return read_event_id(headers)
+
         raw_key = _read_field(record, "key") or headers.get(KEY)
         key = escape_key(_to_text(KEY, raw_key)) if raw_key else None
         fields, _, key = read_standard_formats(headers, b"", key)
@@ -333,8 +347,10 @@ class _OnceCallWrapper(CallWrapper):
                 " cannot be distinguished from other messages.",
                 fix="Send IDs and keys as UTF-8, or read this source with pillarbox.Consumer.",
             )
+
         if not fields.get(ID):
             return ""
+
         source = _read_field(record, "topic") or _read_field(record, "subject") or self.read_queue_name()
         assign_event_id(fields, key, source)
         return fields[ID]
@@ -371,10 +387,12 @@ def _remove_duplicates(kwargs: dict[str, Any], ids: list[str], new_ids: list[str
         return kwargs
     if not new_ids:
         raise AckMessage
+
     indexes = [ids.index(event_id) for event_id in new_ids]
     for name, batch in kwargs.items():
         if isinstance(batch, (list, tuple)) and len(batch) == len(ids):
             return {**kwargs, name: type(batch)(batch[index] for index in indexes)}
+
     raise InvalidHandlerError(
         "Duplicates cannot be removed from a batch, because the handler has no list parameter.",
         fix="Take the bodies as the first parameter: orders: list[Order].",
@@ -386,6 +404,7 @@ def _check_one_session(function: Function, sessions: SessionFactory | None) -> N
     parameter = signature_of(function).parameters.get(SESSION_PARAMETER)
     with suppress(NameError):  # Evaluate string annotations, unless they use names that are undefined at runtime.
         parameter = inspect.signature(function, eval_str=True).parameters.get(SESSION_PARAMETER)
+
     # `Depends` appears either as the parameter's default or inside `Annotated[...]`, which has `__metadata__`.
     has_dependency = parameter is not None and (
         parameter.default is not parameter.empty or hasattr(parameter.annotation, "__metadata__")

@@ -42,6 +42,7 @@ class FlaskSessions(HandlerSessions):
         if self._db is None or session is None:
             yield
             return
+
         registry = self._db.session.registry
         previous = registry() if registry.has() else None  # `deliver_to` can run in a test's application context.
         registry.set(session)

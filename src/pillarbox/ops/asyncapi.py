@@ -77,9 +77,11 @@ def build_document(
     for consumer in consumers:
         used_names.update(consumer.event_types)
         _add_consumer(document, consumer)
+
     unrouted = [event for event in declared if event.name not in used_names]
     for event in unrouted:
         document.add_message(event, broker_format)
+
     return document.to_dict(title, version), sorted({event.name for event in unrouted})
 
 
@@ -91,11 +93,13 @@ def _find_versions(name: str, declared: list[_EventSchema], routes: Routes) -> l
     for event in events:
         if event.payload_type not in routes and event.version in routed_versions:
             continue
+
         if (other := by_version.setdefault(event.version, event)) != event:
             raise DuplicateEventTypeError(
                 f"Both {other.payload_type} and {event.payload_type} declare version {event.version} of {name!r}.",
                 fix="Use the class that the application publishes as the key of its route.",
             )
+
     return [*by_version.values()] or [_EventSchema(name)]
 
 
@@ -117,6 +121,7 @@ def _add_consumer(document: _Document, consumer: Consumer) -> None:
         if runtime.broker.scheme.startswith("amqp"):
             queue = runtime.broker.adapter.queue_name(consumer.name, source)
             fields = {"address": queue, "bindings": {"amqp": {"is": "queue", "queue": {"name": queue}}}}
+
         channel = document.add_channel(fields["address"], fields)
         for name in consumer.event_types:
             types = [handler.payload_type for handler in runtime.handlers.for_type(name)]
@@ -146,11 +151,13 @@ class _Document:
         key = self._choose_key((event, message_format), name, self._messages)
         if key in self._messages:
             return key
+
         message: dict[str, Any] = {"name": event.name}
         if event.version is not None:
             message["x-schema-version"] = event.version
         if message_format != "received":
             message["headers"] = _describe_headers(event, message_format)
+
         message |= self._describe_payload(event, key, "validation" if message_format == "received" else "serialization")
         self._messages[key] = message
         return key
@@ -191,6 +198,7 @@ class _Document:
             return {}
         if codec := find_codec(cls):
             return {"contentType": codec.content_type}
+
         try:
             schema, definitions = generate_schema(cls, key, mode)
         except Exception as error:  # Pydantic runs the class's own schema methods.
@@ -198,6 +206,7 @@ class _Document:
                 f"The payload class {cls} of {event.name!r} has no JSON Schema: {str(error).rstrip('.')}.",
                 fix="Annotate its fields with types that msgspec or Pydantic can describe.",
             ) from error
+
         self._schemas |= definitions
         return {"contentType": JSON, "payload": schema}
 
@@ -217,6 +226,7 @@ def _describe_headers(event: _EventSchema, message_format: _Format) -> Schema:
         required = {cloudevents.NAMES[name]: schema for name, schema in required.items()}
         required |= {cloudevents.SOURCE: text, cloudevents.SPEC_VERSION: text | {"const": "1.0"}}
         optional = {cloudevents.NAMES[name]: schema for name, schema in optional.items()}
+
     return _describe_object(required, optional)
 
 

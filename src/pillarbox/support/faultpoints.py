@@ -55,5 +55,6 @@ def reach(name: str) -> None:
 def attach(hook: Hook | None) -> Hook | None:
     """Set the process's only hook, or remove it with None. Return the previous hook."""
     global _hook
-    previous, _hook = _hook, hook
+    previous = _hook
+    _hook = hook
     return previous

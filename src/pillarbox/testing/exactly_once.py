@@ -59,6 +59,7 @@ def assert_exactly_once_effect(
             return
         if counts - Counter(expected_ids) or time.monotonic() >= deadline:  # Waiting cannot remove an extra effect.
             raise AssertionError(_format_failure(expected_ids, counts))
+
         time.sleep(_POLL_INTERVAL)
 
 

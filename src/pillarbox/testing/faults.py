@@ -150,6 +150,7 @@ def _inject(fault: PointFault) -> Iterator[PointFault]:
     def hook(name: str) -> None:
         if previous_hook is not None:
             previous_hook(name)
+
         fault(name)
 
     previous_hook = faultpoints.attach(hook)
@@ -157,6 +158,7 @@ def _inject(fault: PointFault) -> Iterator[PointFault]:
         yield fault
     finally:
         faultpoints.attach(previous_hook)
+
     if not fault.reached:
         raise FaultPointNotReachedError(
             f"The fault point {fault.point} was never reached, so the fault was not injected."
@@ -173,11 +175,13 @@ def main(arguments: list[str]) -> None:
     required_count = 4 if arguments[2:3] == ["-m"] else 3
     if len(arguments) < required_count or arguments[0] not in ("--kill-at", "--stop-at"):
         sys.exit(_USAGE)
+
     point, _, times = arguments[1].partition(":")
     _check_point_name(point)
     signal_number = SIGKILL if arguments[0] == "--kill-at" else getattr(signal, "SIGSTOP", None)
     if signal_number is None:
         sys.exit("--stop-at needs SIGSTOP, which Windows does not have. Use --kill-at, or run the test in WSL.")
+
     faultpoints.attach(signal_at(point, signal_number, int(times or 1)))
     if arguments[2] == "-m":
         sys.argv = arguments[3:]

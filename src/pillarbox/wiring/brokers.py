@@ -62,10 +62,12 @@ def _find_publisher_problem(publisher: object) -> str:
         return "does not inherit from pillarbox.brokers.Publisher"
     if not hasattr(publisher, "capabilities"):
         return "has no capabilities"
+
     try:
         signature_of(publisher.publish).bind([], ())
     except TypeError:
         return "has a publish method that does not take (messages, unordered=())"
+
     return ""
 
 
@@ -87,12 +89,15 @@ def list_database_brokers(config: Config) -> list[ResolvedBroker]:
 
     with open_installation(config) as transactions:
         has_outbox = not transactions.read(is_inbox_only)
+
     if has_outbox and not config.broker:
         with open_tables(config) as transactions:
             recorded = transactions.read(read_broker)
+
         # Only a separate database has an address. A Celery publisher can send its events to such a database too.
         if recorded and (recorded.type == "celery" or (recorded.type == SCHEME and recorded.addresses)):
             raise ConfigError(f"This outbox publishes to {recorded}, but no broker is given.", fix="Pass --broker URL.")
+
     broker = resolve_broker(config)
     own = [replace(ResolvedBroker.of(SCHEME), find_outbox=broker.find_outbox)] if has_outbox else []
     return [*own, broker] if broker.is_separate_database else own

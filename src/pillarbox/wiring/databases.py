@@ -33,6 +33,7 @@ def open_engine(config: Config, *, pool_size: int = 4, timeouts: Timeouts | None
         # PyMySQL raises RuntimeError if caching_sha2_password needs the missing package "cryptography".
         if not isinstance(error, SQLAlchemyError) and "cryptography" not in str(error):
             raise
+
         raise translate_error(error, url) from error
     finally:
         engine.dispose()

@@ -63,6 +63,7 @@ class EmbeddedRelay:
                 # be published. In that case, on_engine_used starts the relay later, on the test's engine.
                 if self.relay is None and not self._has_test_overrides():
                     self._start_relay(self._configured_database())
+
             yield
         finally:
             with self._lock:
@@ -80,9 +81,11 @@ class EmbeddedRelay:
         relay_may_need_restart = self._running_apps and self._relay_url is not engine.url
         if engine is self._last_engine and not relay_may_need_restart:
             return
+
         can_connect = not is_borrowing(engine)  # Relays and consumers cannot use a plain driver's connection.
         if can_connect:
             self._last_engine = engine
+
         if can_connect and test_mode.is_enabled():
             with self._lock:
                 if self._running_apps and self._relay_url != engine.url:

@@ -62,6 +62,7 @@ def open_other_inboxes(
                 location = locate_database(database)
                 if location in seen:
                     continue
+
                 require_sqlite_file(url_of(database))
                 key = (database_key(database), timeouts, pool_size)
                 shared = stack.enter_context(_engines.use(key, partial(_SharedEngine, database, timeouts, pool_size)))
@@ -71,6 +72,7 @@ def open_other_inboxes(
 
             seen.add(location)
             engines.append(shared.engine)
+
         yield engines
 
 

@@ -65,8 +65,10 @@ def create_pruner(config: Config, relay_id: str, database_broker: Location | Non
 
     if not config.retention.by_relay:
         return None
+
     settings = prune_settings(config, load_archive_function(config.retention.archive))
-    database, prefix = resolve_database(config), config.table_prefix
+    database = resolve_database(config)
+    prefix = config.table_prefix
     create_engine = partial(create_own_engine, database, pool_size=1, timeouts=Timeouts(lock=1), table_prefix=prefix)
     prune_broker = partial(maintenance.prune, database_broker) if database_broker else None
     return BackgroundPruner(create_engine, settings, relay_id, prune_broker)

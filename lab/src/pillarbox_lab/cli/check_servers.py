@@ -17,6 +17,7 @@ def check_database(url: str) -> str:
         raise translate_error(error, url) from error
     finally:
         engine.dispose()
+
     return engine.url.render_as_string(hide_password=False)
 
 

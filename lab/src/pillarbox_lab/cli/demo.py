@@ -40,11 +40,13 @@ def demo(
 
     if dashboard and (broker or json):
         raise typer.BadParameter("cannot be combined with --broker or --json", param_hint="--dashboard")
+
     server = check_database(database) if database else None
     if broker == "database":
         broker = None  # None selects the database broker in the demo's own SQLite file
     if broker:
         check_broker(broker)
+
     options = DemoOptions(
         only=only.value, database=server, broker=broker, orders=orders, kills=kills, seed=seed, json=json
     )

@@ -41,9 +41,11 @@ def kafka(
 
     if out is not None:
         create_folder(out)
+
     experiments = run_experiments(broker, via=kafka_address_map, home=kafka_home, events=rounds, on_result=print_result)
     if out is not None:
         save_experiments(out, experiments)
+
     code = ExitCode.FAILED if any(experiment.as_expected is False for experiment in experiments) else ExitCode.OK
     return Result(
         {"experiments": [as_json(experiment) for experiment in experiments]}, lambda: render_table(experiments), code

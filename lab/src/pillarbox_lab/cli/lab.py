@@ -104,9 +104,11 @@ def run(
         def on_update(update: CellResult | RunProgress) -> None:
             if isinstance(update, CellResult):
                 save_cell(folder, update)
+
             display(update)
 
         finished_run = run_lab(options, on_update)
+
     save_run(folder, finished_run)
     return run_result(folder, finished_run, write_reports(folder), _exit_code(finished_run))
 
@@ -198,11 +200,13 @@ def _validate_broker_url(broker: str | None) -> str | None:
     scheme = "" if broker is None else broker.partition(":")[0].lower()
     if scheme.partition("+")[0] == "database":
         raise InvalidUrlError("The lab creates its own database broker.", fix="Omit --broker, or specify a server.")
+
     if broker is not None and scheme not in BROKER_BY_SCHEME:
         raise InvalidUrlError(
             f"The lab does not support the broker {mask_whole_url(broker)}.",
             fix="Use kafka://host:9092 or amqp://host, or omit --broker. For RocketMQ, use --rocketmq.",
         )
+
     return broker
 
 
@@ -219,6 +223,7 @@ def _count_cells(options: LabOptions) -> int:
             "strategy (S1, …).",
             fix="`pillarbox lab list` shows every cell.",
         )
+
     return sum(isinstance(plan, Planned) for plan in plans.values())
 
 

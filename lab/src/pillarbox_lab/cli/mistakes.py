@@ -45,6 +45,7 @@ def mistakes(
     # A SQLite URL is not checked here, because check_name_conflicts() rejects it and explains why.
     if database is not None and not database.startswith("sqlite"):
         check_database(database)
+
     check_name_conflicts(database, None)
     remove_leftovers(database, None)
     logging.disable(logging.WARNING)  # handlers fail on purpose here
@@ -52,6 +53,7 @@ def mistakes(
         results = [run_mistake(mistake, database, rounds) for mistake in selected]
     finally:
         logging.disable(logging.NOTSET)
+
     code = ExitCode.OK if all(result.as_expected for result in results) else ExitCode.FAILED
     data = {"mistakes": [_as_json(result) for result in results]}
     return Result(data, lambda: Group(*map(_as_table, results)), code)
@@ -68,7 +70,9 @@ def _as_json(result: MistakeResult) -> dict[str, Any]:
 
 
 def _as_table(result: MistakeResult) -> Table:
-    mistake, wrong, right = result.mistake, result.wrong, result.right
+    mistake = result.mistake
+    wrong = result.wrong
+    right = result.right
     rows = [(name, str(value), str(right.figures[name])) for name, value in wrong.figures.items()]
     rows.append(("harm", wrong.harm or "none", right.harm or "none"))
     note = "" if result.applies else f" (harmful only on {' and '.join(mistake.only_on)})"

@@ -107,16 +107,20 @@ def soak(
     )
     for disturbance in options.disturb:  # reject a malformed command before starting
         split_command(disturbance)
+
     screen = console(stderr=context.json)
     # Mask URLs before quoting them, because a password can contain a space.
     arguments = [_mask_argument(argument) for argument in sys.argv[1:]]
     command_line = shlex.join(["pillarbox", *arguments])
     if out is not None:
         create_folder(out)
+
     with _exit_on_signals(), _status_line(screen) as show:
         result = run_soak(options, show, command=command_line)
+
     if out is not None:
         write_report(out, result)
+
     return Result(as_json(result), lambda: render_terminal(result), ExitCode.OK if result.passed else ExitCode.FAILED)
 
 

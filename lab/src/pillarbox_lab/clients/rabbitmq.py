@@ -34,7 +34,8 @@ class RabbitSender:
             type=headers["eventType"],
             headers={**headers, "key": key},
         )
-        exchange, routing_key = self._destination.name, self._destination.routing_key or headers["eventType"]
+        exchange = self._destination.name
+        routing_key = self._destination.routing_key or headers["eventType"]
         channel.basic_publish(exchange, routing_key, body, properties, mandatory=True)
         self._channel = channel
         reach("sender.acknowledged")  # The lab can inject a fault at this step.

@@ -35,7 +35,8 @@ class BatchDeliveryConformance:
         return ConsumerHarness(under_test, database)
 
     def test_batch_handler_receives_many_events_in_one_transaction(self, harness: ConsumerHarness) -> None:
-        consumer, sizes = harness.consumer(batch=50), list[int]()
+        consumer = harness.consumer(batch=50)
+        sizes = list[int]()
 
         @consumer.on_batch("thing.happened")
         def handle(events: list[Received[Thing]], session: Session) -> None:
@@ -46,6 +47,7 @@ class BatchDeliveryConformance:
         harness.send(*[harness.message(n, key=f"k{n % 7}") for n in range(100)])
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 100, WAIT)
+
         harness.assert_all_acknowledged(consumer)
         assert sum(sizes) == harness.inbox_count(consumer) == consumer.stats.applied == 100
         assert 10 < max(sizes) <= 50
@@ -59,9 +61,11 @@ class BatchDeliveryConformance:
         harness.send(*[harness.message(n) for n in range(5)])
         with crash_at(point), pytest.raises(Crash), consumer.start() as running:
             running.wait_until(lambda: False, WAIT)
+
         assert len(harness.effects()) == harness.inbox_count(consumer)
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 5, WAIT)
+
         harness.assert_all_acknowledged(consumer)
         assert sorted(harness.notes()) == [str(n) for n in range(5)]
 
@@ -70,7 +74,8 @@ class BatchConformance(BatchDeliveryConformance):
     """Adds the batch tests that depend on neither the broker nor the database."""
 
     def test_single_event_handlers_share_the_transaction_of_their_batch(self, harness: ConsumerHarness) -> None:
-        consumer, transactions = harness.consumer(batch=20), set[object]()
+        consumer = harness.consumer(batch=20)
+        transactions = set[object]()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
@@ -80,13 +85,15 @@ class BatchConformance(BatchDeliveryConformance):
         harness.send(*[harness.message(n) for n in range(20)])
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 20, WAIT)
+
         assert harness.notes() == [str(n) for n in range(20)]
         assert len(transactions) < 20
 
     def test_failing_event_fails_its_batch_once_and_is_then_retried_individually(
         self, harness: ConsumerHarness
     ) -> None:
-        consumer, calls = harness.consumer(batch=20, workers=1), Counter[int]()
+        consumer = harness.consumer(batch=20, workers=1)
+        calls = Counter[int]()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
@@ -98,6 +105,7 @@ class BatchConformance(BatchDeliveryConformance):
         harness.send(*[harness.message(n, key=f"k{n}") for n in range(10)])
         with consumer.start() as running:
             harness.wait_until_finished(running, consumer, 10)
+
         harness.assert_all_acknowledged(consumer)
         assert sorted(harness.notes()) == [str(n) for n in range(10) if n != 5]
         (dead,) = harness.dead_letters(consumer)
@@ -109,7 +117,8 @@ class BatchConformance(BatchDeliveryConformance):
         assert max(calls.values()) <= 1 + consumer.stats.batches_split
 
     def test_later_events_of_a_key_wait_for_a_failing_event(self, harness: ConsumerHarness) -> None:
-        consumer, failures = harness.consumer(batch=20), list[int]()
+        consumer = harness.consumer(batch=20)
+        failures = list[int]()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
@@ -121,13 +130,16 @@ class BatchConformance(BatchDeliveryConformance):
         harness.send(*[harness.message(n, key="odd" if n % 2 else "even") for n in range(10)])
         with consumer.start() as running:
             harness.wait_until_finished(running, consumer, 10)
+
         by_key = defaultdict[str, list[str]](list)
         for note in harness.notes():
             by_key[note.split()[0]].append(note.split()[1])
+
         assert by_key == {"even": list("02468"), "odd": list("13579")}
 
     def test_duplicates_are_detected_within_a_batch_and_across_batches(self, harness: ConsumerHarness) -> None:
-        consumer, repeated = harness.recording_consumer(batch=10), harness.message(1)
+        consumer = harness.recording_consumer(batch=10)
+        repeated = harness.message(1)
         harness.send(repeated, harness.message(2), repeated, harness.message(3), *[repeated] * 97)
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 101, WAIT)
@@ -154,6 +166,7 @@ class BatchConformance(BatchDeliveryConformance):
         harness.send(*[harness.message(n, key=f"k{n % 3}", event_type=kinds[n // 5 % 2]) for n in range(40)])
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 40, WAIT)
+
         for key_number in range(3):
             assert [int(note[3:]) for note in harness.notes() if note.startswith(f"k{key_number}")] == list(
                 range(key_number, 40, 3)
@@ -167,6 +180,7 @@ class BatchConformance(BatchDeliveryConformance):
         )
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 4, WAIT)
+
         assert sorted(harness.notes()) == ["1", "4"]
         assert (consumer.stats.dead, consumer.stats.unhandled, consumer.stats.batches_split) == (1, 1, 0)
 
@@ -185,6 +199,7 @@ class BatchTransactionConformance:
         def handle(events: list[Received[Thing]], session: Session) -> None:
             for event in events:
                 write_effect(session, event.id, str(event.payload.n))
+
             if any(event.payload.n == 3 for event in events):
                 raise ValueError("never")  # This event fails on every attempt.
 
@@ -192,6 +207,7 @@ class BatchTransactionConformance:
         harness.send(repeated, *[harness.message(n, key=f"k{n}") for n in range(1, 8)], repeated)
         with consumer.start() as running:
             harness.wait_until_finished(running, consumer, 9)
+
         assert sorted(harness.notes()) == list("0124567")
         assert (harness.inbox_count(consumer), consumer.stats.dead, consumer.stats.duplicates) == (7, 1, 1)
 
@@ -210,6 +226,7 @@ class BatchTransactionConformance:
         harness.send(*[harness.message(n, key=f"k{n}") for n in range(5)])
         with consumer.start() as running:
             harness.wait_until_finished(running, consumer, 5)
+
         (dead,) = harness.dead_letters(consumer)
         assert "HandlerEndedTransactionError: [PB-043]" in dead.error
         assert sorted(harness.notes()) == list("0134")
@@ -229,6 +246,7 @@ class BatchTransactionConformance:
         harness.send(*[harness.message(n, key=f"k{n}") for n in range(5)])
         with consumer.start() as running:
             harness.wait_until_finished(running, consumer, 5)
+
         # If the database aborts the transaction, event 2 becomes a dead letter. Otherwise all events are applied.
         assert (consumer.stats.applied, consumer.stats.dead) in {(5, 0), (4, 1)}
         assert len(harness.effects()) == harness.inbox_count(consumer) == consumer.stats.applied

@@ -46,7 +46,9 @@ class ControlConformance:
         return ConsumerHarness(under_test, database)
 
     def test_paused_consumer_starts_no_handler_and_resumes_where_it_stopped(self, harness: ConsumerHarness) -> None:
-        consumer, entered, proceed = harness.consumer(), threading.Event(), threading.Event()
+        consumer = harness.consumer()
+        entered = threading.Event()
+        proceed = threading.Event()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
@@ -63,9 +65,11 @@ class ControlConformance:
             harness.send(harness.message(3))
             with pytest.raises(TimeoutError):
                 running.wait_until(lambda: consumer.stats.applied > 1, 0.5)
+
             assert consumer.paused
             consumer.resume()
             running.wait_until(lambda: consumer.stats.acknowledged == 4, WAIT)
+
         harness.assert_all_acknowledged(consumer)
         assert harness.notes() == ["0", "1", "2", "3"]
         assert consumer.stats.duplicates == 0
@@ -81,7 +85,8 @@ class ControlConformance:
     def test_handlers_exceeding_the_shutdown_timeout_are_interrupted_and_their_events_redelivered(
         self, harness: ConsumerHarness
     ) -> None:
-        consumer, entered = harness.consumer(workers=2, shutdown_timeout=0.3), threading.Event()
+        consumer = harness.consumer(workers=2, shutdown_timeout=0.3)
+        entered = threading.Event()
         hang = [True]  # the handler hangs until this list is cleared
 
         @consumer.on("thing.happened")
@@ -97,9 +102,11 @@ class ControlConformance:
         assert entered.wait(WAIT)
         with pytest.raises(TimeoutError, match="is still running"):
             running.stop()
+
         deadline = time.monotonic() + WAIT
         while running.alive and time.monotonic() < deadline:
             time.sleep(0.01)
+
         assert (running.alive, harness.effects(), harness.inbox_count(consumer), consumer.stats.acknowledged) == (
             False,
             [],
@@ -109,6 +116,7 @@ class ControlConformance:
         hang.clear()
         with consumer.start() as restarted:
             restarted.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
+
         assert len(harness.effects()) == 1
 
 
@@ -119,7 +127,8 @@ class TimeoutConformance(ControlConformance):
     def test_hanging_handler_is_logged_with_its_stack_then_interrupted_and_retried(
         self, harness: ConsumerHarness, workers: int, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        consumer, attempts = harness.consumer(workers=workers, handler_timeout=0.3), list[int]()
+        consumer = harness.consumer(workers=workers, handler_timeout=0.3)
+        attempts = list[int]()
         clock = HandlerClock(monkeypatch)
 
         @consumer.on("thing.happened")
@@ -135,6 +144,7 @@ class TimeoutConformance(ControlConformance):
         harness.send(harness.message(1), harness.message(2))
         with consumer.start() as running:
             harness.wait_until_finished(running, consumer, 2)
+
         harness.assert_all_acknowledged(consumer)
         assert (attempts, harness.notes()) == ([1, 1, 2], ["1", "2"])
         assert (consumer.stats.timeouts, consumer.stats.retried) == (1, 1)
@@ -145,7 +155,8 @@ class TimeoutConformance(ControlConformance):
     def test_event_is_dead_lettered_if_its_handler_always_hangs(
         self, harness: ConsumerHarness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        consumer, clock = harness.consumer(workers=1, handler_timeout=0.2), HandlerClock(monkeypatch)
+        consumer = harness.consumer(workers=1, handler_timeout=0.2)
+        clock = HandlerClock(monkeypatch)
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
@@ -159,6 +170,7 @@ class TimeoutConformance(ControlConformance):
         harness.send(harness.message(1), harness.message(2, key="other"))
         with consumer.start() as running:
             harness.wait_until_finished(running, consumer, 2)
+
         (dead,) = harness.dead_letters(consumer)
         assert "HandlerTimeoutError: [PB-049]" in dead.error
         assert (harness.notes(), consumer.stats.timeouts) == (["2"], 3)

@@ -35,12 +35,15 @@ class FairnessConformance:
 
     @both_kinds
     def test_hanging_retries_leave_workers_for_new_events(self, harness: ConsumerHarness, atomic: bool) -> None:
-        consumer, retries, proceed = harness.consumer(), list[str](), threading.Event()
+        consumer = harness.consumer()
+        retries = list[str]()
+        proceed = threading.Event()
 
         @consumer.on("thing.happened", atomic=atomic)
         def handle(event: Received[Thing]) -> None:
             if event.payload.n < 10 and event.attempt == 1:
                 raise TimeoutError
+
             if event.payload.n < 10:
                 retries.append(event.id)
                 assert proceed.wait(2 * WAIT)
@@ -53,11 +56,13 @@ class FairnessConformance:
             running_retries = len(retries)
             proceed.set()
             running.wait_until(lambda: consumer.stats.applied == 20, WAIT)
+
         assert running_retries == 2
 
     @both_kinds
     def test_other_key_overtakes_a_burst_on_one_key(self, harness: ConsumerHarness, atomic: bool) -> None:
-        consumer, handled = harness.consumer(prefetch=50), list[int]()
+        consumer = harness.consumer(prefetch=50)
+        handled = list[int]()
 
         @consumer.on("thing.happened", atomic=atomic)
         def handle(event: Received[Thing]) -> None:
@@ -69,12 +74,14 @@ class FairnessConformance:
             running.wait_until(lambda: handled, WAIT)
             harness.send(harness.message(-1, key="other"))
             running.wait_until(lambda: len(handled) == 151 and not harness.hold_count(consumer), WAIT)
+
         assert handled.index(-1) < 50
         assert [n for n in handled if n >= 0] == [*range(150)]
 
     @both_kinds
     def test_busy_key_does_not_fill_max_parked(self, harness: ConsumerHarness, atomic: bool) -> None:
-        consumer, parked_counts = harness.consumer(prefetch=10, max_parked=40), dict[int, int]()
+        consumer = harness.consumer(prefetch=10, max_parked=40)
+        parked_counts = dict[int, int]()
 
         @consumer.on("thing.happened", atomic=atomic)
         def handle(event: Received[Thing]) -> None:
@@ -84,6 +91,7 @@ class FairnessConformance:
         harness.send(*(harness.message(n) for n in range(60)))
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.applied == 60, WAIT)
+
         assert [*parked_counts] == [*range(60)]
         assert 1 < max(parked_counts.values()) <= 21  # a quarter, one more write of that size, and the running event
 
@@ -103,6 +111,7 @@ class FairnessConformance:
                 handler.proceed.set()
                 stopped.result(WAIT)
                 running.wait_until(lambda: harness.inbox_count(old) == 22, WAIT)
+
         assert sorted(handler.started) == [0, 1, *range(10, 30)]
 
     def test_forward_step_of_the_database_clock_starts_no_second_copy(
@@ -117,19 +126,22 @@ class FairnessConformance:
                 past = dialect_of(connection).now_plus("-60")
                 sql = f"UPDATE pillarbox_inbox_hold SET due_at = {past}, scheduled_at = {past} WHERE consumer = ?"
                 execute(connection, sql, first.name)
+
             deadline = harness.hold_due_at(first)
             with second.start():
                 running.wait_until(lambda: harness.hold_due_at(first) != deadline, WAIT)
                 attempts = [row.attempts for row in harness.parked(first)]
                 handler.proceed.set()
                 running.wait_until(lambda: not harness.hold_count(first), WAIT)
+
         assert (handler.started, attempts) == ([0], [0])
 
     @pytest.mark.parametrize("point", ["consumer.received", "consumer.after-handler", "consumer.after-park"])
     def test_internal_error_is_no_outage_and_starts_no_second_copy(
         self, harness: ConsumerHarness, handler: BlockingHandler, point: str, caplog: pytest.LogCaptureFixture
     ) -> None:
-        consumer, errors = handler.register(harness.consumer()), [KeyError("a bug")]
+        consumer = handler.register(harness.consumer())
+        errors = [KeyError("a bug")]
 
         @consumer.on("thing.failed-once")
         def fail_once(event: Received[Thing]) -> None:
@@ -149,7 +161,9 @@ class FairnessConformance:
             finally:
                 faultpoints.attach(previous)
                 handler.proceed.set()
+
             running.wait_until(lambda: harness.inbox_count(consumer) == 2, WAIT)
+
         assert handler.started == [0]
         assert "internal error: KeyError" in caplog.text
         assert "waits for its database" not in caplog.text

@@ -37,7 +37,8 @@ class ParallelDeliveryConformance:
         return ConsumerHarness(under_test, database)
 
     def test_events_of_different_keys_are_handled_at_the_same_time(self, harness: ConsumerHarness) -> None:
-        consumer, barrier = harness.consumer(workers=3), threading.Barrier(3)
+        consumer = harness.consumer(workers=3)
+        barrier = threading.Barrier(3)
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
@@ -47,13 +48,16 @@ class ParallelDeliveryConformance:
         harness.send(*[harness.message(n, key=key) for n, key in enumerate(["a", "b", None])])
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 3, WAIT)
+
         harness.assert_all_acknowledged(consumer)
         assert sorted(harness.notes()) == ["0", "1", "2"]
 
     def test_a_stop_finishes_all_handlers_in_progress_and_acknowledges_nothing_else(
         self, harness: ConsumerHarness
     ) -> None:
-        consumer, entered, proceed = harness.consumer(workers=2), threading.Semaphore(0), threading.Event()
+        consumer = harness.consumer(workers=2)
+        entered = threading.Semaphore(0)
+        proceed = threading.Event()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
@@ -66,20 +70,25 @@ class ParallelDeliveryConformance:
             assert all(entered.acquire(timeout=WAIT) for _ in range(2))
             consumer.stop()
             proceed.set()
+
         assert len(harness.effects()) == consumer.stats.acknowledged == 2
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.applied == 6, WAIT)
+
         harness.assert_all_acknowledged(consumer)
         assert len(set(harness.effects())) == len(harness.effects()) == 6
 
     def test_worker_crash_stops_the_consumer_and_the_event_is_applied_once(self, harness: ConsumerHarness) -> None:
-        consumer, message = harness.recording_consumer(workers=2), harness.message()
+        consumer = harness.recording_consumer(workers=2)
+        message = harness.message()
         harness.send(message)
         with crash_at("consumer.after-commit"), pytest.raises(Crash), consumer.start() as running:
             running.wait_until(lambda: False, WAIT)
+
         assert consumer.stats.acknowledged == 0
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
+
         assert (harness.effects(), consumer.stats.duplicates) == ([message.event_id], 1)
 
 
@@ -96,6 +105,7 @@ class ParallelConformance(ParallelDeliveryConformance):
         def handle(event: Received[Thing], session: Session) -> None:
             if event.key in active_keys:
                 overlapping_keys.append(event.key)
+
             active_keys.add(event.key)
             is_first_attempt = event.payload.n not in seen[event.key]
             seen[event.key].append(event.payload.n)
@@ -107,6 +117,7 @@ class ParallelConformance(ParallelDeliveryConformance):
         harness.send(*[harness.message(n, key=f"k{n % 5}") for n in range(60)])
         with consumer.start() as running:
             harness.wait_until_finished(running, consumer, 60)
+
         harness.assert_all_acknowledged(consumer)
         assert overlapping_keys == []
         first_attempts = {key: list(dict.fromkeys(numbers)) for key, numbers in seen.items()}
@@ -126,6 +137,7 @@ class ParallelConformance(ParallelDeliveryConformance):
         harness.send(*[harness.message(n, key=f"k{n % 3}") for n in range(12)])
         with consumer.start() as running:
             harness.wait_until_finished(running, consumer, 12)
+
         harness.assert_all_acknowledged(consumer)
         assert len(harness.dead_letters(consumer)) == consumer.stats.dead == 3
         assert sorted(map(int, harness.notes())) == [n for n in range(12) if n % 4]
@@ -142,5 +154,6 @@ class ParallelConformance(ParallelDeliveryConformance):
             failing.clear()
             harness.act(consumer, "retry", messages[0].event_id)
             harness.wait_until_finished(running, consumer, 8)
+
         assert harness.notes()[5:] == ["0", "1", "2"]
         assert (consumer.stats.applied, consumer.stats.retried) == (8, 1)

@@ -44,6 +44,7 @@ class PolicyConformance:
         harness.send(*sent)
         with consumer.start() as running:
             harness.wait_until_finished(running, consumer, 6)
+
         harness.assert_all_acknowledged(consumer)
         assert sorted(harness.notes()) == ["0", "5"]
         assert harness.inbox_count(consumer) == 2
@@ -52,7 +53,9 @@ class PolicyConformance:
         assert (consumer.stats.dropped, consumer.stats.dead, consumer.stats.retried) == (1, 3, 4)
 
     def test_replay_gives_a_dead_letter_a_new_set_of_attempts(self, harness: ConsumerHarness) -> None:
-        consumer, message, attempts = harness.consumer(), harness.message(), list[int]()
+        consumer = harness.consumer()
+        message = harness.message()
+        attempts = list[int]()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing]) -> None:
@@ -65,6 +68,7 @@ class PolicyConformance:
             running.wait_until(lambda: consumer.stats.dead == 1, WAIT)
             harness.act(consumer, "replay", message.event_id)
             running.wait_until(lambda: consumer.stats.applied == 1, WAIT)
+
         assert attempts == [1, 2, 3, 1, 2, 3]
 
     def test_drop_policy_drops_malformed_messages_but_dead_letters_a_payload_of_the_wrong_type(
@@ -80,6 +84,7 @@ class PolicyConformance:
         )
         with consumer.start() as running:
             harness.wait_until_finished(running, consumer, 5)
+
         harness.assert_all_acknowledged(consumer)
         (dead,) = harness.dead_letters(consumer)
         assert (dead.payload, dead.attempts) == (b'{"n":"many"}', 3)  # It is retried, because a release may fix it.
@@ -93,6 +98,7 @@ class PolicyConformance:
         consumer = harness.recording_consumer("strict", on_malformed="raise", workers=workers)
         with pytest.raises(DeserializationError, match="PB-016"), consumer.start() as running:
             running.wait_until(lambda: False, WAIT)  # The wait ends by raising the consumer's error.
+
         assert consumer.stats.acknowledged == 0
         # Both consumers are named "strict", so the second receives the message that the first did not acknowledge.
         lenient = harness.recording_consumer("strict", on_malformed="drop")

@@ -24,6 +24,7 @@ class PositionConformance:
             assert ids(received) == sent
             member.acknowledge([received[5], received[1]])
             member.acknowledge([received[4], received[2], received[0]])
+
         with source_harness.member() as member:
             redelivered = fetch(member, 1)
             # Check only the first message, because a log-based broker also redelivers the messages after it.
@@ -48,8 +49,10 @@ class PositionConformance:
             assert member.owns(slow)
             more = source_harness.send(*[source_harness.message(n, key=f"k{n}") for n in range(3)])
             assert sorted(ids(fetch(member, 3))) == sorted(more)
+
         with source_harness.member() as member:
             assert ids([slow])[0] in ids(fetch(member, 4))
+
         assert len(set(sent)) == 12
 
     def test_polling_with_a_limit_of_zero_delivers_nothing_and_loses_nothing(

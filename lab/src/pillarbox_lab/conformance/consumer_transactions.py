@@ -28,7 +28,8 @@ class TransactionConformance:
         return ConsumerHarness(under_test, database)
 
     def test_failing_handler_is_rolled_back_and_retried(self, harness: ConsumerHarness) -> None:
-        consumer, inbox_counts = harness.consumer(), list[int]()
+        consumer = harness.consumer()
+        inbox_counts = list[int]()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
@@ -41,6 +42,7 @@ class TransactionConformance:
         harness.send(message)
         with consumer.start() as running:
             harness.wait_until_finished(running, consumer, 1)
+
         assert inbox_counts == [0, 0, 0]
         assert (consumer.stats.retried, consumer.stats.applied) == (2, 1)
         assert harness.effects() == [message.event_id]
@@ -58,6 +60,7 @@ class TransactionConformance:
         harness.send(harness.message())
         with consumer.start() as running:
             harness.wait_until_finished(running, consumer, 1)
+
         # The event becomes a dead letter if the database aborts the transaction. Otherwise, it is applied.
         assert (consumer.stats.applied, consumer.stats.dead) in {(1, 0), (0, 1)}
         assert len(harness.effects()) == harness.inbox_count(consumer) == consumer.stats.applied
@@ -74,10 +77,12 @@ class TransactionConformance:
         harness.send(harness.message())
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
+
         assert len(harness.effects()) == harness.inbox_count(consumer) == consumer.stats.applied == 1
 
     def test_handlers_of_one_type_share_one_inbox_record_and_one_transaction(self, harness: ConsumerHarness) -> None:
-        consumer, attempts = harness.consumer(), list[int]()
+        consumer = harness.consumer()
+        attempts = list[int]()
 
         @consumer.on("thing.happened")
         def first(event: Received[Thing], session: Session) -> None:
@@ -88,11 +93,13 @@ class TransactionConformance:
             attempts.append(1)
             if len(attempts) == 1:
                 raise ValueError("the first handler's row must be rolled back too")
+
             connection.execute(insert(unique_names).values(name="second"))
 
         harness.send(harness.message())
         with consumer.start() as running:
             harness.wait_until_finished(running, consumer, 1)
+
         assert harness.notes() == ["first"]
         assert harness.inbox_count(consumer) == 1
 
@@ -104,10 +111,12 @@ class TransactionConformance:
             write_effect(session, event.id)
             session.execute(insert(unique_names).values(name="the same"))
 
-        first, second = harness.message(1), harness.message(2)
+        first = harness.message(1)
+        second = harness.message(2)
         harness.send(first, second)
         with consumer.start() as running:
             harness.wait_until_finished(running, consumer, 2)
+
         (dead,) = harness.dead_letters(consumer)
         assert "IntegrityError" in dead.error
         assert len(harness.effects()) == harness.inbox_count(consumer) == 1
@@ -135,6 +144,7 @@ class TransactionConformance:
         harness.send(harness.message())
         with consumer.start() as running:
             harness.wait_until_finished(running, consumer, 1)
+
         (dead,) = harness.dead_letters(consumer)
         assert "HandlerEndedTransactionError: [PB-043]" in dead.error
         assert harness.effects() == []
@@ -148,6 +158,7 @@ class TransactionConformance:
             write_effect(session, event.id, "kept")
             with session.begin_nested():
                 write_effect(session, event.id, "released")
+
             savepoint = session.begin_nested()
             write_effect(session, event.id, "undone")
             savepoint.rollback()
@@ -155,5 +166,6 @@ class TransactionConformance:
         harness.send(harness.message())
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
+
         assert harness.notes() == ["kept", "released"]
         assert consumer.stats.applied == 1

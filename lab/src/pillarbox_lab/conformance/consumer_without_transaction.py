@@ -45,7 +45,8 @@ class SlowHandlerConformance:
     def test_running_event_is_acknowledged_and_does_not_start_again_when_redelivered(
         self, harness: ConsumerHarness, handler: BlockingHandler
     ) -> None:
-        first, slow = handler.register(harness.consumer(workers=1, lease=2)), harness.message(0)
+        first = handler.register(harness.consumer(workers=1, lease=2))
+        slow = harness.message(0)
         second = handler.register(harness.consumer(first.name, lease=2))
         harness.send(slow)
         with first.start() as running:
@@ -60,6 +61,7 @@ class SlowHandlerConformance:
                 harness.send(slow, harness.message(1))
                 handler.proceed.set()
                 running.wait_until(lambda: harness.inbox_count(first) == 2 and not harness.hold_count(first), WAIT)
+
         assert handler.started == [0, 1]
 
     @pytest.mark.parametrize("atomic", [False, True])
@@ -68,6 +70,7 @@ class SlowHandlerConformance:
     ) -> None:
         if atomic and harness.database.dialect.name == "sqlite":
             pytest.skip("SQLite has only one writer")
+
         consumer = handler.register(harness.consumer(workers=2, prefetch=10), atomic=atomic)
         harness.send(*(harness.message(n) for n in range(30)))
         with consumer.start() as running:
@@ -77,6 +80,7 @@ class SlowHandlerConformance:
             assert handler.started == [0, 99]
             handler.proceed.set()
             running.wait_until(lambda: consumer.stats.applied == 31 and not harness.hold_count(consumer), WAIT)
+
         harness.assert_all_acknowledged(consumer)
         assert handler.started == [0, 99, *range(1, 30)]
 
@@ -85,19 +89,23 @@ class WithoutTransactionConformance(SlowHandlerConformance):
     """Adds the tests that do not depend on the broker."""
 
     def test_events_of_a_key_stay_in_order_across_failures(self, harness: ConsumerHarness) -> None:
-        consumer, handled = harness.consumer(workers=4), list[int]()
+        consumer = harness.consumer(workers=4)
+        handled = list[int]()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing]) -> None:
             if event.payload.n % 7 == 0 and event.attempt == 1:
                 raise ConnectionError("once")
+
             handled.append(event.payload.n)
 
         harness.send(*(harness.message(n, key=f"k{n % 3}") for n in range(30)))
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.applied == 30, WAIT)
+
         for key in range(3):
             assert [n for n in handled if n % 3 == key] == [*range(key, 30, 3)]
+
         assert (harness.inbox_count(consumer), harness.hold_count(consumer)) == (30, 0)
 
     def test_crash_after_the_handler_repeats_it_and_counts_as_an_attempt(self, harness: ConsumerHarness) -> None:
@@ -116,12 +124,15 @@ class WithoutTransactionConformance(SlowHandlerConformance):
         harness.send(harness.message(1), harness.message(2))
         with crash_at("consumer.after-handler"), pytest.raises(Crash), first.start() as running:
             running.wait_until(lambda: False, WAIT)  # The wait ends by raising the consumer's error.
+
         with make_consumer(first.name).start() as running:
             running.wait_until(lambda: harness.inbox_count(first) == 2, WAIT)
+
         assert calls == [(1, 1), (1, 2), (2, 1)]
 
     def test_batch_handler_gets_at_most_one_event_of_each_key(self, harness: ConsumerHarness) -> None:
-        consumer, batches = harness.consumer(workers=1, batch=10), list[list[str | None]]()
+        consumer = harness.consumer(workers=1, batch=10)
+        batches = list[list[str | None]]()
 
         @consumer.on_batch("thing.happened")
         def handle(events: list[Received[Thing]]) -> None:
@@ -130,6 +141,7 @@ class WithoutTransactionConformance(SlowHandlerConformance):
         harness.send(*(harness.message(n, key=f"k{n % 5}") for n in range(20)))
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.applied == 20, WAIT)
+
         assert len(batches) < 20
         assert all(len(keys) == len(set(keys)) for keys in batches)
 
@@ -145,5 +157,7 @@ class WithoutTransactionConformance(SlowHandlerConformance):
             idle = handler.register(harness.consumer(busy.name))
             with idle.start():
                 running.wait_until(lambda: idle.stats.applied == 5, WAIT)
+
             handler.proceed.set()
+
         assert sorted(handler.started) == [*range(6)]

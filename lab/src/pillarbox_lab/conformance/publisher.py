@@ -90,6 +90,7 @@ class PublisherConformance(PublisherOrderConformance, PublisherOutageConformance
         )
         with harness.publisher() as publisher:
             (outcome,) = publisher.publish([long])
+
         assert isinstance(outcome, Confirmed)
         (arrived,) = harness.under_test.arrived(destination, 1)
         assert (arrived.key, arrived.headers["aggregateId"]) == ("k" * 255, "i" * 255)
@@ -105,7 +106,8 @@ class PublisherConformance(PublisherOrderConformance, PublisherOutageConformance
         assert arrived.headers["occurredAt"] == "1901-01-02T03:04:05.678901Z"
 
     def test_event_can_be_published_to_two_destinations(self, harness: PublisherHarness) -> None:
-        other_destination, destination = harness.under_test.new_destination(), harness.under_test.new_destination()
+        other_destination = harness.under_test.new_destination()
+        destination = harness.under_test.new_destination()
         first = message(other_destination)
         second = first._replace(destination=destination.name, routing_key=destination.routing_key)
         with harness.publisher() as publisher:
@@ -137,8 +139,10 @@ class PublisherConformance(PublisherOrderConformance, PublisherOutageConformance
         sent = messages(destination, 10)
         for index in (3, 7):
             sent[index] = sent[index]._replace(destination=missing.name, routing_key=missing.routing_key)
+
         with harness.publisher() as publisher:
             outcomes = publisher.publish(sent)
+
         assert [type(outcome) for outcome in outcomes] == [
             Rejected if index in (3, 7) else Confirmed for index in range(10)
         ]
@@ -159,6 +163,7 @@ class PublisherConformance(PublisherOrderConformance, PublisherOutageConformance
             outcomes: list[Outcome] = [rejected]
             while outcomes == [rejected] and time.monotonic() < deadline:
                 outcomes = publisher.publish([message(missing)])
+
         assert count_outcomes(outcomes) == {"Confirmed": 1}
 
     def test_oversized_message_is_rejected_permanently_and_the_others_are_confirmed(
@@ -171,6 +176,7 @@ class PublisherConformance(PublisherOrderConformance, PublisherOutageConformance
         with harness.publisher() as publisher:
             outcomes = publisher.publish(sent)
             assert count_outcomes(publisher.publish([message(destination)])) == {"Confirmed": 1}
+
         rejected = outcomes.pop(17)
         assert isinstance(rejected, Rejected)
         assert (rejected.scope, rejected.certain) == ("event", True)
@@ -184,6 +190,7 @@ class PublisherConformance(PublisherOrderConformance, PublisherOutageConformance
             outcomes = publisher.publish(
                 [message(destination), message(destination, destination="", routing_key="nobody-has-this")]
             )
+
         assert isinstance(outcomes[0], Confirmed)
         assert isinstance(outcomes[1], Rejected)
         # On RabbitMQ, "" is the default exchange, which routes to the queue that the routing key names. That queue

@@ -92,8 +92,10 @@ class PublisherOrderConformance:
             ]
             for thread in threads:
                 thread.start()
+
             for thread in threads:
                 thread.join(30)
+
         assert count_outcomes(outcomes) == {"Confirmed": 400}
         assert_delivered_in_order(
             [item for batch in batches for item in batch], harness.under_test.arrived(destination, 400)
@@ -118,6 +120,7 @@ class PublisherOrderConformance:
             rest = [item for item, outcome in zip(sent, outcomes, strict=True) if isinstance(outcome, Withheld)]
             assert len(rest) == 19 - position_in_key
             assert set(count_outcomes(publisher.publish(rest))) <= {"Confirmed"}
+
         good = sent[:rejected_index] + sent[rejected_index + 1 :]
         if position_in_key != 19:
             assert_delivered_in_order(good, arrived + harness.under_test.arrived(destination, 19 - position_in_key))
@@ -127,8 +130,10 @@ class PublisherOrderConformance:
         sent = messages(destination, 80, keys=4)
         for index in (9, 14):  # the third message of key k-1 and the fourth of key k-2
             sent[index] = sent[index]._replace(payload=b"x" * (too_large + index))
+
         with harness.publisher() as publisher:
             outcomes = publisher.publish(sent)
+
         assert count_outcomes_of_key(sent, outcomes, "k-1") == {"Confirmed": 2, "Rejected": 1, "Withheld": 17}
         assert count_outcomes_of_key(sent, outcomes, "k-2") == {"Confirmed": 3, "Rejected": 1, "Withheld": 16}
         assert (
@@ -141,7 +146,8 @@ class PublisherOrderConformance:
         assert Counter(sent[14].event_id in outcome.reason for outcome in withheld) == {True: 16, False: 17}
 
     def test_key_is_withheld_for_only_the_affected_destination(self, harness: PublisherHarness, too_large: int) -> None:
-        blocked_destination, destination = harness.under_test.new_destination(), harness.under_test.new_destination()
+        blocked_destination = harness.under_test.new_destination()
+        destination = harness.under_test.new_destination()
         sent = [*messages(blocked_destination, 10, keys=1), *messages(destination, 10, keys=1)]
         sent[4] = sent[4]._replace(payload=b"x" * too_large)
         with harness.publisher() as publisher:
@@ -163,15 +169,19 @@ class PublisherOrderConformance:
         self, harness: PublisherHarness, too_large: int
     ) -> None:
         destination = harness.under_test.new_destination()
-        sent, unordered = messages(destination, 40, keys=1), range(1, 40, 2)
+        sent = messages(destination, 40, keys=1)
+        unordered = range(1, 40, 2)
         for rejected_index in (5, 12):  # message 5 is unordered and message 12 is ordered
             sent[rejected_index] = sent[rejected_index]._replace(payload=b"x" * (too_large + rejected_index))
+
         with harness.publisher() as publisher:
             outcomes = publisher.publish(sent, unordered)
             assert count_outcomes(publisher.publish(sent[14::2])) == {"Confirmed": 13}, (
                 "the caller has dropped the rejected message"
             )
-        rejected, others = outcomes[5], [outcomes[index] for index in unordered if index != 5]
+
+        rejected = outcomes[5]
+        others = [outcomes[index] for index in unordered if index != 5]
         assert isinstance(rejected, Rejected)
         assert count_outcomes(others) == {"Confirmed": 19}
         assert_key_blocked_at(sent[::2], outcomes[::2], 6)
@@ -204,6 +214,7 @@ class PublisherOrderConformance:
         sent[rejected_index] = sent[rejected_index]._replace(payload=b"x" * too_large)
         with harness.publisher() as publisher:
             batch_outcomes = publish_pipelined(publisher, [sent[start : start + 60] for start in range(0, 300, 60)])
+
         outcomes = [outcome for batch in batch_outcomes for outcome in batch]
         # Check only up to the end of the next batch. Later batches started after the caller had seen the rejection.
         end = 60 * min(batch_number + 2, 5)
@@ -230,7 +241,8 @@ class PublisherOrderConformance:
         self, harness: PublisherHarness, missing: Destination
     ) -> None:
         destination = harness.under_test.new_destination()
-        to_existing, to_missing = messages(destination, 60, keys=3), messages(missing, 60, keys=3)
+        to_existing = messages(destination, 60, keys=3)
+        to_missing = messages(missing, 60, keys=3)
         mixed = [item for pair in zip(to_existing, to_missing, strict=True) for item in pair]
         with harness.publisher() as publisher:
             outcomes = publisher.publish(mixed)
@@ -243,6 +255,7 @@ class PublisherOrderConformance:
             )
             harness.under_test.create(missing)
             resend(publisher.publish, to_missing)
+
         assert_delivered_in_order(to_existing, harness.under_test.arrived(destination, 60))
         assert_delivered_in_order(to_missing, harness.under_test.arrived(missing, 60))
 
@@ -256,12 +269,14 @@ def publish_pipelined(
     """Publish the batches with two in flight at a time, as a relay does, and return the outcomes of each batch."""
     if not publisher.capabilities.pipelining:
         pytest.skip("needs a publisher that supports pipelining")
+
     results: list[list[Outcome]] = []
     in_flight: deque[InFlightBatch] = deque()
     for batch in batches:
         in_flight.append(publisher.begin(batch, unordered))
         if len(in_flight) == 2:
             results.append(wait_for_outcomes(in_flight.popleft()))
+
     return results + [wait_for_outcomes(batch) for batch in in_flight]
 
 
@@ -288,7 +303,9 @@ def assert_delivered_in_order(sent: Sequence[Message], arrived: Sequence[Arrived
             continue
         if index < latest.get(key, -1):
             out_of_order.append((key, event_id))
+
         latest[key] = max(index, latest.get(key, -1))
+
     problems = {
         "missing": [identity for identity in position if identity not in first_copies],
         "unexpected": [identity for identity in first_copies if identity not in position],

@@ -102,6 +102,7 @@ class PublisherOutageConformance:
                 proxied.proxy.cut_after(_PART_OF_A_BATCH)
             else:
                 proxied.proxy.cut_after(5, responses=True)
+
             outcomes = self._publish(publisher, sent)
             self._check_recovery(proxied, publisher, destination, [first, *sent], [Confirmed(), *outcomes])
 
@@ -124,6 +125,7 @@ class PublisherOutageConformance:
             outcomes = self._publish(publisher, sent)
             _assert_outage_is_reported(outcomes)
             arrived = self._check_recovery(proxied, publisher, destination, [first, *sent], [Confirmed(), *outcomes])
+
         arrived_ids = {item.headers["id"] for item in arrived}
         for item, outcome in zip(sent, outcomes, strict=True):
             assert item.event_id not in arrived_ids or isinstance(outcome, Unknown), f"It arrived, but is {outcome}."
@@ -150,6 +152,7 @@ class PublisherOutageConformance:
         assert wait([future], self.outage_timeout + self.grace_period).done, "The call did not return in time."
         if (error := future.exception()) is not None:
             raise AssertionError(f"An outage must not raise {error!r}.") from error
+
         return future.result()
 
     def _open(self, publisher: Publisher) -> None:

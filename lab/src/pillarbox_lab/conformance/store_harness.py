@@ -231,6 +231,7 @@ class ManualRelay:
             deliveries += reading.deliveries
             last_read_ids.update((delivery.key.partition_no, delivery.key.id) for delivery in reading.deliveries)
             more = reading.more and bool(reading.deliveries)
+
         return deliveries
 
     def progress(self, numbers: Collection[int], low_watermark: int = 0, in_flight_max_id: int = 0) -> list[Progress]:

@@ -24,7 +24,8 @@ class LeaseConformance:
     """Lease tests, included in `StoreConformance`."""
 
     def test_relay_is_listed_until_it_deregisters_or_its_registration_expires(self, harness: StoreHarness) -> None:
-        first, second = harness.relay("b"), harness.relay("a")
+        first = harness.relay("b")
+        second = harness.relay("a")
         assert list(first.store.members().relays) == ["a", "b"]
         second.store.deregister()
         assert list(first.store.members().relays) == ["b"]
@@ -34,7 +35,8 @@ class LeaseConformance:
         assert list(second.store.members().relays) == ["b"]
 
     def test_a_partition_has_one_owner(self, harness: StoreHarness) -> None:
-        first, second = harness.relay("a"), harness.relay("b")
+        first = harness.relay("a")
+        second = harness.relay("b")
         assert [partition.lease.partition_no for partition in first.acquire([3, 1, 2])] == [1, 2, 3]
         assert [partition.lease.partition_no for partition in second.acquire([1, 2, 3, 4])] == [4]
         states = first.store.members().partitions
@@ -59,8 +61,10 @@ class LeaseConformance:
         threads = [threading.Thread(target=acquire_each, args=(relay,)) for relay in relays]
         for thread in threads:
             thread.start()
+
         for thread in threads:
             thread.join(60)
+
         taken = [partition_no for relay in relays for partition_no in relay.owned]
         assert sorted(taken) == list(range(PARTITIONS))
 
@@ -73,7 +77,8 @@ class LeaseConformance:
         assert second.acquire() == []
 
     def test_partition_can_be_acquired_only_after_its_lease_expires(self, harness: StoreHarness) -> None:
-        first, second = harness.relay("a", lease=60.0), harness.relay("b")
+        first = harness.relay("a", lease=60.0)
+        second = harness.relay("b")
         first.acquire([0])
         harness.under_test.advance_time(50)
         assert second.acquire([0]) == []
@@ -83,7 +88,8 @@ class LeaseConformance:
         assert (partition.lease.token, partition.lease.nonce != first.lease(0).nonce) == (2, True)
 
     def test_renewal_extends_leases_and_returns_the_lost_ones(self, harness: StoreHarness) -> None:
-        first, second = harness.relay("a"), harness.relay("b")
+        first = harness.relay("a")
+        second = harness.relay("b")
         first.acquire([0, 1])
         harness.under_test.advance_time(50)
         assert list(first.store.renew(60.0, [first.lease(0)])) == []
@@ -92,7 +98,8 @@ class LeaseConformance:
         assert list(first.store.renew(60.0, first.leases)) == [first.lease(1)]
 
     def test_lease_that_ends_implausibly_far_in_the_future_counts_as_expired(self, harness: StoreHarness) -> None:
-        first, second = harness.relay("a"), harness.relay("b")
+        first = harness.relay("a")
+        second = harness.relay("b")
         first.acquire([0])
         harness.under_test.set_lease_duration(0, 3_600.0)
         assert second.store.members().partitions[0].free
@@ -100,14 +107,16 @@ class LeaseConformance:
 
     def test_released_partition_is_free_immediately_and_counts_no_crash(self, harness: StoreHarness) -> None:
         harness.add(9)
-        first, second = harness.relay("a"), harness.relay("b")
+        first = harness.relay("a")
+        second = harness.relay("b")
         first.acquire([0])
         first.store.release([Progress(first.lease(0), 2, 7, 0, 0)])  # low_watermark=2, in_flight_max_id=7
         (partition,) = second.acquire([0])
         assert (partition.low_watermark, partition.recovery_max_id, partition.crashes) == (2, 0, 0)
 
     def test_stale_lease_cannot_release_a_partition(self, harness: StoreHarness) -> None:
-        first, second = harness.relay("a"), harness.relay("b")
+        first = harness.relay("a")
+        second = harness.relay("b")
         first.acquire([0])
         harness.under_test.advance_time(LONGER_THAN_A_LEASE)
         second.acquire([0])
@@ -130,7 +139,8 @@ class LeaseConformance:
 
     def test_crash_with_nothing_in_flight_is_not_counted(self, harness: StoreHarness) -> None:
         harness.add(3)
-        first, second = harness.relay("a"), harness.relay("b")
+        first = harness.relay("a")
+        second = harness.relay("b")
         first.acquire([0])
         harness.under_test.advance_time(LONGER_THAN_A_LEASE)
         (partition,) = second.acquire([0])
@@ -143,6 +153,7 @@ class LeaseConformance:
         relay.acquire([0, 1])
         for partition_no in (0, 1):
             relay.store.settle(_progress_settlement(relay, partition_no, in_flight_max_id=last, crashes=4))
+
         # Each relay takes over from the previous one, finds the counts in `crashes`, and then crashes, busy or idle.
         for name, busy, crashes in (("b", True, [5, 5]), ("c", False, [6, 5]), ("d", False, [0, 0])):
             harness.under_test.advance_time(LONGER_THAN_A_LEASE)

@@ -82,13 +82,16 @@ class ReadingConformance:
             read_sizes += batch_sizes
             if not reading.more or not batch_sizes:
                 break
+
             after = reading.deliveries[-1].key.id
+
         assert read_sizes == sizes
 
     def test_relay_reads_nothing_from_a_partition_that_it_has_lost(self, harness: StoreHarness) -> None:
         """The former owner does not know about new holds, so it could publish events out of order if it read them."""
         harness.under_test.add([event(key="k") for _ in range(3)])
-        stalled, other = harness.relay("a"), harness.relay("b")
+        stalled = harness.relay("a")
+        other = harness.relay("b")
         stalled.acquire()
         deliveries = stalled.read()
         stalled.settle(parked=[park(deliveries[0], "RETRY", 0.0)], holds=[hold_on(deliveries[0], "backoff", 0.0)])
@@ -140,6 +143,7 @@ class ReadingConformance:
         relay.acquire()
         if relay.store.open_transactions() is None:
             pytest.skip("this database does not report open transactions")
+
         for end in ("commit", "rollback"):
             others = relay.store.open_transactions() or frozenset()  # unrelated transactions on the same server
             writer_ids: frozenset[str] = frozenset()
@@ -150,6 +154,7 @@ class ReadingConformance:
                 writer_ids = _eventually(lambda: relay.store.open_transactions(), bool) - others
                 if not writer_ids:
                     writer.rollback()
+
             getattr(writer, end)()
             _eventually(lambda: relay.store.open_transactions(), writer_ids.isdisjoint)
 
@@ -229,7 +234,8 @@ class ReadingConformance:
 
     def test_due_rows_are_not_moved_under_a_hold_or_with_a_stale_lease(self, harness: StoreHarness) -> None:
         harness.add(1, key="k")
-        relay, other = harness.relay("a"), harness.relay("b")
+        relay = harness.relay("a")
+        other = harness.relay("b")
         relay.acquire()
         (head,) = relay.read()
         relay.settle(parked=[park(head, "RETRY", 1.0)], holds=[hold_on(head, "backoff", 1.0)])
@@ -331,6 +337,7 @@ class ReadingConformance:
         while page := relay.store.read_parked(ordering_key, 4, MAX_BYTES).deliveries:
             read_keys += [delivery.key for delivery in page]
             relay.settle(sent_parked=page)
+
         assert read_keys == [delivery.key for delivery in expected]
 
     def test_holds_are_listed_with_the_mode_that_an_operator_set(self, harness: StoreHarness) -> None:

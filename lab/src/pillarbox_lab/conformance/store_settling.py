@@ -77,7 +77,8 @@ class SettlingConformance:
 
     def test_settlement_without_rows_saves_progress_and_renews_the_lease(self, harness: StoreHarness) -> None:
         harness.add(20)
-        relay, other = harness.relay("a"), harness.relay("b")
+        relay = harness.relay("a")
+        other = harness.relay("b")
         relay.acquire([0, 1])
         harness.under_test.advance_time(50)
         assert relay.store.settle(Settlement(relay.progress([0], low_watermark=3, in_flight_max_id=9))) == SettleResult(
@@ -112,7 +113,8 @@ class SettlingConformance:
     def test_a_stale_owner_settles_nothing(self, harness: StoreHarness) -> None:
         """The stale relay was suspended for longer than its lease, and then resumed."""
         harness.add(30)
-        stale, owner = harness.relay("stale"), harness.relay("owner")
+        stale = harness.relay("stale")
+        owner = harness.relay("owner")
         stale.acquire()
         deliveries = stale.read()
         harness.under_test.advance_time(LONGER_THAN_A_LEASE)
@@ -132,7 +134,8 @@ class SettlingConformance:
 
     def test_owned_partitions_are_settled_even_if_another_partition_was_lost(self, harness: StoreHarness) -> None:
         harness.add(30)
-        stale, owner = harness.relay("stale"), harness.relay("owner")
+        stale = harness.relay("stale")
+        owner = harness.relay("owner")
         stale.acquire()
         deliveries = stale.read()
         lost_partition = deliveries[0].key.partition_no
@@ -150,7 +153,8 @@ class SettlingConformance:
 
     def test_restarted_relay_with_the_same_id_fences_its_predecessor(self, harness: StoreHarness) -> None:
         harness.add(10)
-        old, new = harness.relay("a"), harness.relay("a")
+        old = harness.relay("a")
+        new = harness.relay("a")
         old.acquire()
         deliveries = old.read()
         harness.under_test.advance_time(LONGER_THAN_A_LEASE)
@@ -188,6 +192,7 @@ class SettlingConformance:
         sent, dead = retries = sorted(relay.read(), key=lambda delivery: delivery.key.id)
         for delivery in retries:
             relay.settle(parked=[park(delivery, "RETRY", 0.0)], holds=[hold_on(delivery, "backoff", 0.0)])
+
         lost_partition = min(relay.owned.keys() - {delivery.key.partition_no for delivery in retries})
         relay.store.release(relay.progress([lost_partition]))
         settled = relay.settle(
@@ -253,6 +258,7 @@ class SettlingConformance:
     def test_failed_settlement_changes_nothing(self, harness: StoreHarness) -> None:
         if not harness.under_test.capabilities.can_fail_receipts:
             pytest.skip("this store does not declare can_fail_receipts")
+
         harness.add(3, key="k")
         relay = harness.relay()
         relay.acquire()
@@ -264,6 +270,7 @@ class SettlingConformance:
         }
         with harness.under_test.broken_receipts(), pytest.raises(PillarboxError):
             relay.settle(**arguments)  # type: ignore[arg-type]
+
         assert harness.states() == ["PENDING"] * 3
         assert list(relay.store.holds(range(PARTITIONS), drain_only=False)) == []
         assert relay.settle(**arguments) == SettleResult(1, 2)  # type: ignore[arg-type]
@@ -335,7 +342,8 @@ class SettlingConformance:
         self, harness: StoreHarness
     ) -> None:
         harness.add(1, key="k")
-        relay, other = harness.relay("a"), harness.relay("b")
+        relay = harness.relay("a")
+        other = harness.relay("b")
         relay.acquire()
         (delivery,) = relay.read()
         lease = relay.lease(delivery.key.partition_no)

@@ -62,6 +62,7 @@ def _consume(
         with event_context(delivery.headers["id"]):
             if not auto_ack:
                 reach(f"{prefix}.received")
+
             handle(engine, config.name, delivery.headers["id"])
             reach(f"{prefix}.committed")
 
@@ -70,11 +71,13 @@ def _consume(
             if source is None:
                 source = make_source(config.broker_or_reader, config.name, [config.source], config.options)
                 source.open()
+
             deliveries = source.poll(0.1, config.limit)
             # Collect all pending messages so that one fault affects them all.
             # A Kafka fetch can take 0.5 s, so each poll waits slightly longer than that.
             while deliveries and (more := source.poll(0.6, config.limit - len(deliveries))):
                 deliveries += more
+
             if auto_ack and deliveries:
                 source.acknowledge(deliveries)
                 source.close()  # Closing waits until the broker has received the acknowledgment.
@@ -82,12 +85,15 @@ def _consume(
                 for delivery in deliveries:
                     with event_context(delivery.headers["id"]):
                         reach(f"{prefix}.acknowledged")
+
             list(pool.map(process_delivery, deliveries))
             if deliveries and source is not None:  # With auto_ack, the source was closed above.
                 source.acknowledge(deliveries)
                 reach(f"{prefix}.acknowledged")
+
     if source is not None:
         source.close()
+
     engine.dispose()
 
 

@@ -38,7 +38,8 @@ def _forward_in_kafka_transaction(config: ConsumerConfig, lab: LabConnection, *,
     from pillarbox.brokers.kafka.reader import text_headers
     from pillarbox_lab.clients.kafka import open_transactional_clients
 
-    engine, output = create_plain_engine(config.database), Destination(*config.output).name
+    engine = create_plain_engine(config.database)
+    output = Destination(*config.output).name
     with open_transactional_clients(config.broker, config.name, config.source, config.options["config"]) as (
         consumer,
         producer,
@@ -46,19 +47,24 @@ def _forward_in_kafka_transaction(config: ConsumerConfig, lab: LabConnection, *,
         while lab.keep_running:
             if not (messages := consumer.consume(config.limit, 1.0)):
                 continue
+
             while len(messages) < config.limit and (more := consumer.consume(config.limit - len(messages), 1.0)):
                 messages += more  # Fill the batch so that one fault affects as many messages as possible.
+
             producer.begin_transaction()
             for message in messages:
                 if message.error():
                     raise RuntimeError(message.error())
+
                 with event_context(event_id := text_headers(message)["id"]):
                     producer.produce(output, message.value(), message.key(), headers={CAUSE_HEADER: event_id})
                     producer.flush(CLIENT_TIMEOUT)
                     if side_effects:
                         insert_notification(engine, config.name, event_id)
                         reach(SMS_POINT)
+
                     reach("c3.produced")
+
             offsets = consumer.position(consumer.assignment())
             producer.send_offsets_to_transaction(offsets, consumer.consumer_group_metadata(), CLIENT_TIMEOUT)
             producer.commit_transaction(CLIENT_TIMEOUT)
@@ -67,7 +73,8 @@ def _forward_in_kafka_transaction(config: ConsumerConfig, lab: LabConnection, *,
 
 def _forward_with_inbox_and_outbox(config: ConsumerConfig, lab: LabConnection) -> None:
     """Write the inbox record, the notification and the output event in one transaction. A relay publishes later."""
-    consumer, outbox = config.create_inbox_consumer(), Outbox()
+    consumer = config.create_inbox_consumer()
+    outbox = Outbox()
 
     @consumer.on(AlarmRaised)
     def forward(event: Received[AlarmRaised], session: Session) -> None:

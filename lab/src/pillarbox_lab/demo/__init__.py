@@ -29,10 +29,12 @@ def run(options: DemoOptions) -> int:
     """
     console = screen.console(quiet=options.json)
     screen.announce(console, options)
-    tallies, kills = {}, {}
+    tallies = {}
+    kills = {}
     with _exit_on_signals(), screen.live_progress(console) as show:
         for strategy in options.strategies:
             tallies[strategy], kills[strategy] = run_strategy(strategy, options, show)
+
     screen.report(
         console,
         {screen.TITLES[strategy]: tally for strategy, tally in tallies.items()},
@@ -42,6 +44,7 @@ def run(options: DemoOptions) -> int:
     if options.json:
         results = {strategy: {**asdict(tally), "kills": kills[strategy]} for strategy, tally in tallies.items()}
         print(json.dumps({"strategies": results, "titles": dict(screen.TITLES)}, indent=2))
+
     return 1 if "outbox" in tallies and not tallies["outbox"].is_consistent else 0
 
 
@@ -63,6 +66,7 @@ def _exit_on_signals() -> Iterator[None]:
         # Ignore all further signals, so that they cannot interrupt the cleanup. Each cleanup step has a timeout.
         for handled in previous_handlers:
             signal.signal(handled, signal.SIG_IGN)
+
         previous_handlers.clear()  # so that the `finally` block does not restore the old handlers
         sys.exit(128 + number)  # the status that a shell reports for a process killed by this signal
 

@@ -70,7 +70,8 @@ def demo_environment(options: DemoOptions) -> Iterator[Environment]:
     with ExitStack() as stack:
         databases = stack.enter_context(database_sandbox(options.database, "demo"))
         broker = stack.enter_context(demo_broker(options.broker))
-        shop, stock = create_demo_engine(databases.shop_url), create_demo_engine(databases.consumers_url)
+        shop = create_demo_engine(databases.shop_url)
+        stock = create_demo_engine(databases.consumers_url)
         stack.callback(shop.dispose)
         stack.callback(stock.dispose)
         ShopTables.metadata.create_all(shop)
@@ -133,6 +134,7 @@ def _plan_kills(strategy: Strategy, options: DemoOptions) -> KillPlan:
             "relay": kills_at("relay.after-confirm", "relay.after-claim", orders_per_visit=50),
             "stock": kills_at("consumer.after-commit"),
         }
+
     return {
         "shop": kills_at("shop.before-commit" if strategy == "inside" else "shop.after-commit"),
         "stock": kills_at("consumer.after-commit"),
@@ -154,8 +156,10 @@ class _Run:
         """Start the processes, and return when every event that can arrive has been applied."""
         for role in self._processes:
             self._start(role)
+
         deadline = time.monotonic() + _STRATEGY_TIMEOUT
-        last_progress, changed_at = None, time.monotonic()
+        last_progress = None
+        changed_at = time.monotonic()
         expected_events = None
         while True:
             self._replace_killed_processes()
@@ -163,17 +167,22 @@ class _Run:
             progress = self._read_progress()
             show(progress)
             if progress != last_progress:
-                last_progress, changed_at = progress, time.monotonic()
+                last_progress = progress
+                changed_at = time.monotonic()
+
             if shop_finished:
                 if expected_events is None:
                     expected_events = progress.orders if self._strategy == "outbox" else self._count_published()
+
                 idle_seconds = time.monotonic() - changed_at
                 if idle_seconds > _IDLE_TIMEOUT or (
                     idle_seconds > 0.5 and not progress.waiting and progress.applied >= expected_events
                 ):
                     return
+
             if time.monotonic() > deadline:
                 raise self._failure(f"The demo did not finish within {_STRATEGY_TIMEOUT:.0f} s: {progress}.")
+
             time.sleep(0.05)
 
     def stop(self) -> None:
@@ -231,10 +240,12 @@ class _Run:
                     counts = count_deliveries(connection).counts
                     sent = counts.get("SENT", 0)
                     waiting = sum(counts.values()) - sent - counts.get("DEAD", 0)
+
             with _connect_for_reading(self._environment.stock) as connection:
                 applied = connection.scalar(select(func.count(StockReservation.event_id.distinct()))) or 0
         except DBAPIError as error:
             raise DemoFailedError(f"The demo's database is unavailable: {error.orig!r}.") from error
+
         return Progress(self._strategy, orders, waiting, sent, applied, self.kills())
 
     def _failure(self, message: str) -> DemoFailedError:

@@ -79,6 +79,7 @@ class Shop:
         with self._engine.begin() as connection:
             for problem_id, comment in _COLLEAGUE_COMMENTS.items():
                 acknowledge(connection, problem_id, by="Bo", reason=comment)
+
         self.take_orders(seconds=3_500)
 
     def warm_up(self, stock: Engine) -> None:
@@ -108,7 +109,8 @@ class Shop:
 
     def start_relays(self) -> None:
         publisher_options = None if self.fixed else {"max_record_bytes": _MAX_RECORD_BYTES}
-        task, launcher = {**self._environment.task, "publisher": publisher_options}, self._environment.launcher
+        task = {**self._environment.task, "publisher": publisher_options}
+        launcher = self._environment.launcher
         self._relays = [
             launcher.start("relay", task, log=launcher.log_path_for("demo"), report_points=False) for _ in range(2)
         ]
@@ -146,10 +148,12 @@ def running_shop(options: DemoOptions, announce: Callable[[str], None]) -> Itera
         stack.callback(effects.dispose)
         install(effects, parts=("inbox",))
         get_logger("pillarbox.consumer").addHandler(logging.NullHandler())  # the dashboard shows the failures
-        shop, broker_url = Shop(environment), environment.broker.url
+        shop = Shop(environment)
+        broker_url = environment.broker.url
         shop.start_relays()
         for consumer in _consumers(shop, environment.stock, Effects("payments", effects), broker_url):
             stack.enter_context(consumer.start(60))
+
         shop.warm_up(environment.stock)
         config = Config(database=environment.task["shop_url"], broker=broker_url)
         dashboard_options = DashboardOptions("shop", inboxes=(environment.task["stock_url"], effects_url))
@@ -175,6 +179,7 @@ def _consumers(shop: Shop, engine: Engine, effects: Effects, broker: str) -> tup
     def reserve_stock(event: Received[Any], session: Session) -> None:
         if event.payload["remark"] == "gift" and not shop.fixed:
             raise KeyError("wrapping_paper")
+
         session.execute(insert(StockReservation).values(event_id=event.id, number=event.payload["order"]))
 
     @payments.on("order.placed")
@@ -182,6 +187,7 @@ def _consumers(shop: Shop, engine: Engine, effects: Effects, broker: str) -> tup
         def call(key: str) -> str:
             if event.payload["remark"] == "slow bank" and not shop.fixed:
                 raise TimeoutError("the bank did not answer")
+
             return "paid"
 
         effects.call(event, "charge", call)

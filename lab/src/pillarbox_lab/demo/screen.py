@@ -44,6 +44,7 @@ def live_progress(console: Console) -> Iterator[Callable[[Progress], None]]:
     if not console.is_terminal:
         yield lambda progress: None
         return
+
     with Live(_render_progress(rows), console=console, refresh_per_second=8, transient=True) as view:
 
         def show(progress: Progress) -> None:
@@ -77,10 +78,13 @@ def report(
     problems = Table(title="What went wrong", title_justify="left")
     for table in (counts, problems):
         table.add_column(by, no_wrap=True)
+
     for column in (of, "events", "published", "applied", "processes killed"):
         counts.add_column(column, justify="right")
+
     for column in ("ghosts", "losses", "duplicates delivered", "applied twice"):  # a ghost is an event without an order
         problems.add_column(column, justify="right")
+
     for title, tally in tallies.items():
         killed = str(kills.get(title, "-"))
         counts.add_row(
@@ -94,6 +98,7 @@ def report(
             duplicates,
             _color_problem_count(tally.applied_twice),
         )
+
     console.print(counts)
     console.print(problems)
 
@@ -103,12 +108,15 @@ def explain(console: Console, tallies: Mapping[Strategy, Tally]) -> None:
     console.print("\n[bold]What the tables show[/]")
     for strategy, tally in tallies.items():
         console.print(f"\n[bold]{TITLES[strategy].capitalize()}:[/] {describe(strategy, tally)}", highlight=False)
+
     if outbox := tallies.get("outbox"):
         counts = f"ghosts {outbox.ghosts}, losses {outbox.losses}, applied twice {outbox.applied_twice}"
         console.print(f"\nResult with the outbox: {counts}.", highlight=False)
+
     console.print("\n[bold]What to try next[/]\n")
     for arguments, purpose in _NEXT_STEPS:
         console.print(f"{purpose}\n  {_pillarbox_command()} {arguments}", highlight=False, markup=False, soft_wrap=True)
+
     console.print("Use Pillarbox in your own application.\n  Start with docs/getting-started/ in the repository.")
 
 
@@ -119,14 +127,17 @@ def describe(strategy: Strategy, tally: Tally) -> str:
         sentences.append(f"{_pluralize(tally.ghosts, 'event')} announced an order that was never committed (ghosts).")
     if tally.losses:
         sentences.append(f"{_pluralize(tally.losses, 'committed order')} never reached the stock service (losses).")
+
     if tally.applied_twice:
         cause = "" if strategy == "outbox" else ", because this consumer does not detect duplicates"
         sentences.append(f"Stock was reserved twice for {_pluralize(tally.applied_twice, 'order')}{cause}.")
+
     if tally.is_consistent:
         sentences.append("Every committed order got exactly one reservation, and no other order got one.")
         if tally.duplicates_delivered:
             duplicates = _pluralize(tally.duplicates_delivered, "duplicate message")
             sentences.append(f"The crashes caused {duplicates}, which the inbox recognized and skipped.")
+
     return " ".join(sentences)
 
 

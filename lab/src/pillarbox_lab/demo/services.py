@@ -83,6 +83,7 @@ def run_shop(task: Task, lab: LabConnection) -> None:
             place(number)
         except CardDeclined:
             continue
+
     if publisher is not None:
         publisher.close()
 
@@ -91,7 +92,8 @@ def _order_placer(
     strategy: Strategy, engine: Engine, to: Destination, publisher: Publisher | None, failing: frozenset[int]
 ) -> Callable[[int], None]:
     """Return a function that places one order and announces it with the given strategy."""
-    outbox, ids = Outbox(bind=engine), EventIdGenerator()
+    outbox = Outbox(bind=engine)
+    ids = EventIdGenerator()
 
     def place(number: int) -> None:
         total = Decimal(number) + Decimal("0.90")
@@ -102,9 +104,12 @@ def _order_placer(
                 outbox.add(session, event, to=to)
             elif strategy == "inside":
                 _publish_directly(publisher, event, to)
+
             if number in failing:
                 raise CardDeclined(number)
+
             faultpoints.reach("shop.before-commit")
+
         faultpoints.reach("shop.after-commit")
         if strategy == "after":
             _publish_directly(publisher, event, to)
@@ -183,6 +188,7 @@ def _consume_naively(task: Task, lab: LabConnection, engine: Engine) -> None:
             with engine.begin() as connection:
                 row = {"event_id": incoming.headers["id"], "number": int(incoming.headers["aggregateId"])}
                 connection.execute(insert(StockReservation), [row])
+
             faultpoints.reach("consumer.after-commit")
             source.acknowledge([incoming])
 

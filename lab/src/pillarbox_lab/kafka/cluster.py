@@ -54,6 +54,7 @@ class Cluster:
             role_settings[node] = broker_settings(
                 self.address(node), controller=controller, proxy=proxy, behind_proxy=behind
             )
+
         self._nodes = {
             node: KafkaNode(node, jars, folder / str(node), {**_SETTINGS, **settings}, java=java)
             for node, settings in role_settings.items()
@@ -136,7 +137,8 @@ def private_cluster(home: Path) -> Iterator[Cluster]:
     Raises:
         LabError: Kafka or Java (from ``JAVA_HOME`` or ``PATH``) is missing, or a broker does not start (PB-100).
     """
-    jars, java = _find_jars(home), _java_command()
+    jars = _find_jars(home)
+    java = _java_command()
     folder = Path(tempfile.mkdtemp(prefix="pillarbox_lab_kafka_"))
     try:
         cluster = Cluster(java, jars, folder)

@@ -113,6 +113,7 @@ class Experiment(Model, frozen=True):
         """Whether the results match the expectations, or None if the experiment was skipped."""
         if not self.ran:
             return None
+
         expected_count = {"none": 0, "all": len(self.events)}
         actual = (self.acknowledged, self.duplicated, self.lost)
         return actual == (

@@ -119,8 +119,10 @@ def _send_from_two_processes(
     with _producer_process(*args) as (first, connection):
         with _responses_dropped(direct_bootstrap, proxies, topic, len(event_ids)):
             connection.send("go")
+
         first.kill()
         first.join(10)
+
     with _producer_process(*args) as (_, connection):
         connection.send("go")
         note = f"the first process was killed by signal {-(first.exitcode or 0)} before any acknowledgment"
@@ -170,6 +172,7 @@ def _producer_main(
         lab.recv()
         for event_id in event_ids:
             producer.send(event_id)
+
         producer.flush(_PRODUCER_PROCESS_TIMEOUT)
         lab.send(producer.offsets)
 

@@ -140,6 +140,7 @@ def _check_advertised_addresses(kafka_proxies: KafkaProxies) -> None:
         except KafkaException as error:
             address = _format_address(route.real)
             raise LabError(f"No broker responds at {address} through the proxy: {error}.", fix=SETUP_HINT) from error
+
         for broker in brokers:
             if broker.host not in _LOCAL_HOSTS or broker.port not in proxy_ports:
                 raise LabError(
@@ -153,11 +154,13 @@ def _parse_route(text: str) -> ProxyRoute:
     advertised, equals, real = text.partition("=")
     if not equals:
         raise ConfigError(f"kafka_address_map expects ADVERTISED=REAL, got {text!r}.", fix=SETUP_HINT)
+
     route = ProxyRoute(_parse_address(advertised), _parse_address(real))
     if route.advertised.host not in _LOCAL_HOSTS:
         raise ConfigError(
             f"The proxy listens on 127.0.0.1, so a broker cannot advertise {advertised!r}.", fix=SETUP_HINT
         )
+
     return route
 
 

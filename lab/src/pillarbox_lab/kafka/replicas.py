@@ -100,8 +100,10 @@ class _ExperimentRun:
 
 def run_leader_failure(cluster: Cluster, experiments: Sequence[Experiment], events: int = 20) -> tuple[Experiment, ...]:
     """Run all early or all late experiments together, killing the leader only once. Then restore the cluster."""
-    started, early = time.monotonic(), experiments is EARLY_KILL_EXPERIMENTS
-    leader, followers = cluster.address(LEADER), ",".join(map(cluster.address, FOLLOWERS))
+    started = time.monotonic()
+    early = experiments is EARLY_KILL_EXPERIMENTS
+    leader = cluster.address(LEADER)
+    followers = ",".join(map(cluster.address, FOLLOWERS))
     with _prepare_runs(cluster, experiments, events) as runs:
         cluster.freeze(*FOLLOWERS)
         if early:
@@ -116,17 +118,21 @@ def run_leader_failure(cluster: Cluster, experiments: Sequence[Experiment], even
                 "only the leader is in sync",
                 _FAILOVER_TIMEOUT,
             )
+
         for run in runs:
             for event_id in run.event_ids:
                 run.producer.send(event_id)
+
         for run in runs:
             # ACKS_ALL gets a short timeout, because its records cannot be acknowledged while the followers are frozen.
             run.producer.flush(0.2 if run.experiment is ACKS_ALL else 10)
+
         _record_replica_states(leader, runs, "after sending")
         for run in runs:
             errors = run.producer.errors
             rejected = f", {len(errors)} rejected ({', '.join(sorted(set(errors.values())))})" if errors else ""
             run.notes.append(f"when the leader was killed: {len(run.producer.offsets)} acknowledged{rejected}")
+
         cluster.kill(LEADER)
         cluster.thaw(*FOLLOWERS)
         runs_with_failover = [run for run in runs if early or run.experiment is MIN_ISR_1_UNCLEAN]
@@ -139,6 +145,7 @@ def run_leader_failure(cluster: Cluster, experiments: Sequence[Experiment], even
         if early:
             for run in runs:
                 run.producer.flush(60)
+
         # Count the surviving records only after the old leader has restarted and synchronized with the others.
         cluster.start(LEADER)
         bootstrap = cluster.bootstrap
@@ -173,9 +180,11 @@ def _prepare_runs(cluster: Cluster, experiments: Sequence[Experiment], events: i
             # Bootstrap from the leader, so that the producer never contacts a frozen broker.
             producer = TrackingProducer(cluster.address(LEADER), topic, settings)
             runs.append(_ExperimentRun(experiment, topic, producer, [str(uuid4()) for _ in range(events)]))
+
         for run in runs:
             run.producer.warm_up()  # sends one extra record, so that the connection is open before the fault
             wait_for(lambda topic=run.topic: count_records(cluster.bootstrap, topic) == 1, "the warm-up is replicated")  # type: ignore[misc]
+
         _record_replica_states(cluster.bootstrap, runs, "before")
         yield runs
 

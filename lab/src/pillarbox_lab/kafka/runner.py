@@ -57,7 +57,9 @@ def run_experiments(
     direct_bootstrap = None if broker is None or via is None else _parse_bootstrap(broker)
     with private_cluster(home) if home is not None else nullcontext() as cluster:
         if cluster is not None and direct_bootstrap is None:
-            direct_bootstrap, via = cluster.bootstrap, cluster.via
+            direct_bootstrap = cluster.bootstrap
+            via = cluster.via
+
         reason = NEEDS_VIA if direct_bootstrap is None or via is None else proxy_unavailable_reason(via)
         if direct_bootstrap is None or via is None or reason is not None:
             for experiment in IDEMPOTENCE_EXPERIMENTS:
@@ -66,10 +68,12 @@ def run_experiments(
             with open_kafka_proxies(via) as proxies:
                 for experiment in IDEMPOTENCE_EXPERIMENTS:
                     report(run_idempotence_experiment(experiment, direct_bootstrap, proxies, events))
+
         for group in (EARLY_KILL_EXPERIMENTS, LATE_KILL_EXPERIMENTS):
             skipped = [replace(experiment, reason=NEEDS_HOME) for experiment in group]
             for experiment in skipped if cluster is None else run_leader_failure(cluster, group, events):
                 report(experiment)
+
     return tuple(results)
 
 

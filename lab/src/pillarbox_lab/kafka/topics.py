@@ -64,6 +64,7 @@ def read_replica_state(bootstrap: str, topic: str, stage: str = "") -> ReplicaSt
         metadata = create_admin_client(bootstrap).list_topics(topic, timeout=_REQUEST_TIMEOUT).topics[topic]
     except KafkaException:
         return ReplicaState(stage, _NO_LEADER, ())
+
     partition = metadata.partitions.get(0)
     return (
         ReplicaState(stage, _NO_LEADER, ())
@@ -114,7 +115,8 @@ class TrackingProducer:
         return int(self._producer.flush(seconds)) == 0
 
     def _on_delivery(self, error: KafkaError | None, record: Message) -> None:
-        event_id, offset = str(record.key() or b"", "ascii"), record.offset()
+        event_id = str(record.key() or b"", "ascii")
+        offset = record.offset()
         if error is None:
             self.offsets[event_id] = offset if offset is not None and offset >= 0 else None
         else:

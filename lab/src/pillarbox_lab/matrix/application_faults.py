@@ -36,15 +36,19 @@ def inject_application_faults(cell: RunningCell, strategy: str) -> None:
         if isinstance(fault, LoseResponse):
             link, url = open_links.enter_context(cell.link_to(fault.server))
             urls = {"shop_url" if fault.server == "database" else "broker_url": url}
+
         process: Process | None = None
         for scheduled in cell.alarms:
             if process is None:
                 process = cell.start_application(strategy, pause_at={fault.point}, **urls)
+
             has_exited = _send_with_fault(cell, process, scheduled, link)
             if has_exited:
                 process = None
+
         if process is not None:
             stop_application(process)
+
         # The restart creates a new producer, which makes Kafka abort a transaction that the old one left open.
         stop_application(cell.start_application(strategy))
 
@@ -61,11 +65,13 @@ def send_alarms(cell: RunningCell, strategy: str, alarms: Sequence[ScheduledAlar
 
 def _send_with_fault(cell: RunningCell, process: Process, scheduled: ScheduledAlarm, link: Link | None) -> bool:
     """Send one alarm and inject the fault. Return True if the process has exited."""
-    fault, event_id = cell.plan.fault, EventId(scheduled.alarm.event_id)
+    fault = cell.plan.fault
+    event_id = EventId(scheduled.alarm.event_id)
     process.resume(process.wait_for(READY_POINT), alarm=asdict(scheduled.alarm))
     reached = process.run_to(fault.point, READY_POINT)
     if reached is None or reached.point == READY_POINT:
         raise LabError(f"{cell.key}: the request ended without reaching {fault.point}.")
+
     cell.affected_events.add(event_id)
     time.sleep(scheduled.pause_seconds)
     match fault:
@@ -93,6 +99,7 @@ def _send_with_fault(cell: RunningCell, process: Process, scheduled: ScheduledAl
             raise LabError("The Freeze fault applies only to relays and consumers.")
         case _:
             assert_never(fault)
+
     return True  # The fault may have broken a client, so the next alarm gets a new process.
 
 
@@ -112,6 +119,7 @@ def _drop_response(
     cell.wait_or_fail(lambda: _is_stored(cell, actor, event_id), f"the {server} to store {event_id}", interval=0.1)
     if not cell.wait_until(lambda: link.lost > dropped_bytes_before or process.has_exited, RESPONSE_TIMEOUT):
         raise LabError(f"{cell.key}: the {server} sent no response that could be dropped.")
+
     link.refuse()
     cell.timeline.record_fault(actor, gettext("the link to the {server} is cut", server=ACTOR_NAMES[actor]), event_id)
     # Strategy S3 retries a failed send instead of failing the request, so also stop at the end of its first attempt.

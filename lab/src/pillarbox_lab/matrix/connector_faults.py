@@ -83,6 +83,7 @@ def inject_connector_faults(cell: RunningCell) -> None:
                 workers.drop_responses(link)
             case _:
                 inject_application_faults(cell, cell.key.strategy)
+
         workers.deliver([final])
         # Records for partitions other than the final event's may still be in flight. Stopping waits for them.
         workers.connector.stop()
@@ -142,7 +143,9 @@ class _Workers:
 
         The database still streams the second half to the frozen worker, where the data waits in the socket buffer.
         """
-        cell, frozen, connect = self._cell, self.process, self.connector.connect
+        cell = self._cell
+        frozen = self.process
+        connect = self.connector.connect
         self._mark_affected(cell.alarms)
         half = (len(cell.alarms) + 1) // 2
         self.deliver(cell.alarms[:half])

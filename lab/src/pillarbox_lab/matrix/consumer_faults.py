@@ -78,6 +78,7 @@ def consume_all(cell: RunningCell, strategies: Sequence[str]) -> None:
             return process.count(received_point) >= len(records) and cell.database.count_applied(name, ids) == len(ids)
 
         cell.wait_or_fail(has_read_all, f"consumer {strategy} to finish")
+
     for _, process in started:
         process.stop()
 
@@ -94,6 +95,7 @@ def _drain_and_stop(cell: RunningCell, strategy: str, process: Process) -> None:
             return False
         if "lag" in position:  # A topic reports its lag, and a queue reports its ready messages.
             return bool(position["lag"] == 0)
+
         last_activity = process.reached[-1].at if process.reached else process.started_at
         return position["ready"] == 0 and time.time() - last_activity > _IDLE_SECONDS
 
@@ -103,6 +105,7 @@ def _drain_and_stop(cell: RunningCell, strategy: str, process: Process) -> None:
         # A queue counts unacknowledged messages as ready only after their consumer has disconnected.
         if cell.broker.consumer_position(name).get("ready", 0) == 0:
             return
+
         process = cell.start_consumer(strategy)
 
 
@@ -156,11 +159,14 @@ def _find_unacknowledged(consumer: Process, paused: Reached) -> set[EventId]:
 
 def _race_two_consumers(cell: RunningCell, strategy: str, wave: Sequence[ScheduledAlarm], point: str) -> None:
     """Freeze a consumer while it handles the wave, let a second one receive the same events, then resume the first."""
-    name, ids = cell.consumer_name(strategy), [scheduled.alarm.event_id for scheduled in wave]
+    name = cell.consumer_name(strategy)
+    ids = [scheduled.alarm.event_id for scheduled in wave]
     with ExitStack() as links:
-        link, url = None, None
+        link = None
+        url = None
         if cell.broker.name == "rabbitmq":  # RabbitMQ redelivers the messages once the first connection is cut
             link, url = links.enter_context(cell.link_to("broker"))
+
         first = cell.start_consumer(strategy, workers=len(wave), limit=len(wave), pause_at={point}, broker_url=url)
         paused = _collect_paused_workers(first, point, len(wave))
         cell.affected_events.update(report.event_id for report in paused if report.event_id is not None)
@@ -169,10 +175,12 @@ def _race_two_consumers(cell: RunningCell, strategy: str, wave: Sequence[Schedul
         # Holding the write lock during the freeze prevents that.
         with cell.broker.write_lock() if isinstance(cell.broker, DatabaseBrokerSandbox) else nullcontext():
             first.freeze()
+
         cell.timeline.record_process_fault(first, gettext("SIGSTOP"))
         if link is not None:
             link.cut()
             cell.timeline.record_process_fault(first, gettext("its connection is cut"))
+
         second = cell.start_consumer(strategy, workers=len(wave), limit=len(wave))
         # With an inbox, the second consumer blocks on the first one's transactions. On SQLite, the second consumer
         # blocks even before it receives a message, so reaching the timeout below is not an error.
@@ -182,10 +190,12 @@ def _race_two_consumers(cell: RunningCell, strategy: str, wave: Sequence[Schedul
             time.sleep(_IDLE_SECONDS)
         else:
             cell.wait_or_fail(lambda: cell.database.count_applied(name, ids) >= len(paused), "the second delivery")
+
         first.thaw()
         cell.timeline.record_process_fault(first, gettext("SIGCONT"))
         for report in paused:
             first.resume(report)
+
         _finish_thawed_consumer(first, len(paused))
         _drain_and_stop(cell, strategy, second)
 

@@ -42,6 +42,7 @@ def inject_half_message_faults(cell: RunningCell) -> None:
         case _:
             _run_check_back_responder(cell, meanwhile=_inject_per_alarm)
             return
+
     _run_check_back_responder(cell)
 
 
@@ -79,13 +80,15 @@ def _cut_link_before_message_commits(cell: RunningCell) -> None:
         _finish_requests(cell, process)
         if process.count("s7.committed"):
             raise _proxy_bypassed_error(cell)
+
         link.heal()
         process.run_until(lambda: process.has_exited)
 
 
 def _drop_response(cell: RunningCell, scheduled: ScheduledAlarm) -> None:
     """Break the connection after the broker has stored the half message, so that the client retries the send."""
-    event_id, point = EventId(scheduled.alarm.event_id), cell.plan.fault.point
+    event_id = EventId(scheduled.alarm.event_id)
+    point = cell.plan.fault.point
     with cell.link_to("broker") as (link, url):
         process = cell.start_application(cell.key.strategy, pause_at={point}, broker_url=url)
         process.resume(process.wait_for(READY_POINT), alarm=asdict(scheduled.alarm))
@@ -101,6 +104,7 @@ def _drop_response(cell: RunningCell, scheduled: ScheduledAlarm) -> None:
         # `link.lost` counts the dropped bytes. Reaching s7.inserted would mean that the client got its response.
         if not cell.wait_until(lambda: link.lost > 0, RECOVERY_TIMEOUT) or process.count("s7.inserted"):
             raise _proxy_bypassed_error(cell)
+
         link.heal()
         cell.timeline.record_fault(Actor.BROKER, gettext("the link to the broker is restored"), event_id)
         stop_application(process)

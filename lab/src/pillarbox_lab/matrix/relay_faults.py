@@ -33,6 +33,7 @@ def inject_relay_faults(cell: RunningCell, strategy: str) -> None:
     if isinstance(fault, LoseResponse):
         _drop_responses(cell, strategy)
         return
+
     for wave in split_into_waves(cell.seed, cell.key, cell.alarms, MAX_WAVE_SIZE):
         send_alarms(cell, strategy, wave)
         relay = cell.start_relay(pause_at={fault.point})
@@ -105,6 +106,7 @@ def _drop_responses(cell: RunningCell, strategy: str) -> None:
         relay.resume(reached)
         if not cell.wait_until(lambda: link.lost > dropped_bytes_before, RESPONSE_TIMEOUT):
             raise LabError(f"{cell.key}: the broker sent no response that could be dropped.")
+
         _run_relay_until(cell, relay, lambda: relay.count("relay.after-confirm") >= claimed_batches)
         # The dropped bytes could belong to a background request, so ask the broker which events have arrived.
         cell.wait_or_fail(

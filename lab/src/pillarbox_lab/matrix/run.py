@@ -59,7 +59,8 @@ def run_lab(options: LabOptions, on_progress: ProgressCallback = lambda _: None)
         LabError: A server has objects whose names conflict with the lab's (PB-100).
         PillarboxError: A URL is invalid, or its server is unavailable.
     """
-    started, cancelled = time.time(), threading.Event()
+    started = time.time()
+    cancelled = threading.Event()
     check_name_conflicts(options.database, options.broker)
     remove_leftovers(options.database, options.broker)
     plans = plan_matrix(options)
@@ -71,11 +72,13 @@ def run_lab(options: LabOptions, on_progress: ProgressCallback = lambda _: None)
                 key, plan, command=rerun_command(options, key) if isinstance(plan, NotRun) else ""
             )
             on_progress(results[key])
+
     modules = [*modules_to_preload(options.database, options.broker), client_module(options.broker)]
     if options.rocketmq is not None:
         check_rocketmq(options.rocketmq)
         remove_leftovers(None, options.rocketmq)
         modules.append(client_module(options.rocketmq))
+
     with _cancel_on_signals(cancelled), Launcher("pillarbox_lab.matrix.roles", modules) as launcher:
         for result, cell_server_info in _run_cells(options, plans, launcher, cancelled, on_progress):
             results[result.key] = result
@@ -83,7 +86,9 @@ def run_lab(options: LabOptions, on_progress: ProgressCallback = lambda _: None)
             uses_main_broker = options.broker_for(result.key.strategy) == options.broker
             if server_info is None or uses_main_broker:
                 server_info = cell_server_info or server_info
+
             on_progress(result)
+
     facts = RunFacts(
         started=started,
         seed=options.seed,
@@ -118,6 +123,7 @@ def plan_matrix(options: LabOptions) -> dict[CellKey, Plan]:
             if options.selects(window.id, strategy.id):
                 broker = broker_name(options.broker_for(strategy.id))
                 plans[CellKey(window.id, strategy.id)] = strategy.plan(window.id, database, broker)
+
     return {
         key: _plan_for_debezium(plan, options) if key.strategy == OUTBOX_DEBEZIUM.id else plan
         for key, plan in plans.items()
@@ -130,10 +136,12 @@ def _plan_for_debezium(plan: Plan, options: LabOptions) -> Plan:
         return plan
     if options.debezium is None or broker_name(options.broker) != "kafka":
         return NotRun(plan.expected, plan.why, gettext("Debezium requires a Kafka broker and the --debezium option."))
+
     if isinstance(plan.fault, LoseResponse) and plan.fault.server == "broker" and options.kafka_address_map is None:
         return NotRun(
             plan.expected, plan.why, gettext("Dropping a connector's responses requires --kafka-address-map.")
         )
+
     return plan
 
 
@@ -144,6 +152,7 @@ def rerun_command(options: LabOptions, key: CellKey | None = None) -> str:
     for name, values in (("--window", windows), ("--strategy", strategies)):
         for value in values:
             args += [name, value]
+
     for name, url in (
         ("--database", options.database),
         ("--broker", options.broker),
@@ -153,6 +162,7 @@ def rerun_command(options: LabOptions, key: CellKey | None = None) -> str:
     ):
         if url is not None:
             args += [name, mask_whole_url(url)]  # Mask before quoting, because a password can contain a space.
+
     return shlex.join([*args, "--rounds", str(options.rounds), "--seed", str(options.seed)])
 
 
@@ -166,13 +176,15 @@ def _run_cells(
     """Run the cells in parallel and yield each result when it is ready."""
     pending = [(key, plan) for key, plan in plans.items() if isinstance(plan, Planned)]
     running: dict[Future[tuple[CellResult, ServerInfo | None]], CellKey] = {}
-    done, total = 0, len(pending)
+    done = 0
+    total = len(pending)
     with ThreadPoolExecutor(options.parallel, thread_name_prefix="lab-cell") as pool:
         while running or (pending and not cancelled.is_set()):
             while pending and len(running) < options.parallel and not cancelled.is_set():
                 key, plan = pending.pop(0)
                 command = rerun_command(options, key)
                 running[pool.submit(run_cell, options, key, plan, launcher, cancelled, command)] = key
+
             on_progress(RunProgress(done, total, tuple(running.values())))
             # Wait in short steps so that signals are handled promptly.
             finished, _ = wait(running, timeout=0.2, return_when=FIRST_COMPLETED)
@@ -183,6 +195,7 @@ def _run_cells(
                     yield future.result()
                 except Cancelled:
                     continue
+
         on_progress(RunProgress(done, total, ()))
 
 
@@ -195,6 +208,7 @@ def _cancel_on_signals(cancelled: threading.Event) -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
+
     numbers = (signal.SIGINT, *TERMINATION_SIGNALS)
     previous_handlers = {number: signal.signal(number, lambda *_: cancelled.set()) for number in numbers}
     try:

@@ -119,9 +119,12 @@ class RunningCell:
     def start_relay(self, *, pause_at: Collection[str] = (), broker_url: str | None = None) -> Process:
         """Start a Pillarbox relay. If ``pause_at`` is given, the relay will get a fault and uses a short lease."""
         if pause_at:
-            lease, timeout = self.lease_seconds, self.broker_timeout
+            lease = self.lease_seconds
+            timeout = self.broker_timeout
         else:
-            lease, timeout = HEALTHY_RELAY_LEASE_SECONDS, HEALTHY_RELAY_BROKER_TIMEOUT
+            lease = HEALTHY_RELAY_LEASE_SECONDS
+            timeout = HEALTHY_RELAY_BROKER_TIMEOUT
+
         task = {
             "shop_url": self.database.shop_url,
             "broker_url": broker_url or self.broker.url,
@@ -147,6 +150,7 @@ class RunningCell:
         options = dict(self.broker.source_options(member="lab-1"))
         if "lease" in options:
             options["lease"] = CONSUMER_LEASE_SECONDS
+
         config = {
             "name": name,
             "database": self.database.consumers_url,
@@ -212,4 +216,5 @@ class RunningCell:
         with opened as link_and_url:
             if isinstance(link_and_url, NotVisible):
                 raise LabError(f"{self.key}: cannot put a proxy in front of the {server}: {link_and_url.why}.")
+
             yield link_and_url

@@ -47,8 +47,10 @@ def _process_entries(process: Process) -> Iterator[TimelineEntry]:
         description = POINT_DESCRIPTIONS.get(reached.point)
         if description is not None:
             yield TimelineEntry(reached.at, description.actor, description.text, reached.event_id)
+
     if process.exit is not None:
-        actor, cause = Actor(process.role), process.exit.cause
+        actor = Actor(process.role)
+        cause = process.exit.cause
         text = gettext("{actor} {pid} exits: {cause}", actor=ACTOR_NAMES[actor], pid=process.pid, cause=cause)
         yield TimelineEntry(process.exit.at, actor, text, kind="end")
 
@@ -67,15 +69,19 @@ def server_entries(
         yield from _row_entries(event, outbox, Actor.DATABASE, gettext("outbox row"), database_offset)
         for row in event.history:
             yield from _row_entries(event, row, Actor.RELAY, row.table, database_offset)
+
         for consumer, rows in (*event.inbox_records.items(), *event.effects.items()):
             for row in rows:
                 text = gettext("{table} of {consumer}", table=row.table, consumer=consumer)
                 yield from _row_entries(event, row, Actor.CONSUMER, text, database_offset)
+
         if isinstance(event.records, NotVisible) or isinstance(broker_offset, NotVisible):
             continue
+
         for record in event.records:
             if record.at is not None:
-                at, text = record.at - broker_offset, gettext("record {position}", position=record.position)
+                at = record.at - broker_offset
+                text = gettext("record {position}", position=record.position)
                 yield TimelineEntry(at, Actor.BROKER, text, event.event_id, source="broker")
 
 

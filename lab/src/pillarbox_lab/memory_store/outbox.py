@@ -128,6 +128,7 @@ class Tables:
             return sorted(
                 ((key, row) for key, row in rows if row.ordering_key == ordering_key), key=lambda item: item[0]
             )
+
         matching = [
             (key, row)
             for key, row in rows
@@ -175,12 +176,14 @@ class MemoryTransaction:
             row_ids = [next(self._tables.ids) for _ in messages]
             if row_ids:
                 self._tables.open[self.name] = row_ids[0]
+
         for row_id, message in zip(row_ids, messages, strict=True):
             others = (
                 message._replace(destination=destination.name, routing_key=destination.routing_key)
                 for destination in extra_destinations
             )
             self._pending_inserts.append((row_id, (message, *others), available_in, ordered))
+
         return row_ids
 
     def commit(self) -> None:
@@ -206,6 +209,7 @@ class MemoryTransaction:
             if available_in is None:
                 self._tables.ready[key] = ReadyRow(key_hash)
                 continue
+
             ordering_key = OrderingKey(partition_no, key_hash, hash_of(message.destination))
             due_at = self._clock.now() + timedelta(seconds=available_in)
             self._tables.parked[key] = ParkedDelivery(ordering_key, "SCHEDULED", due_at, 0, "")

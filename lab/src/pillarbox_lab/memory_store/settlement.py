@@ -43,7 +43,8 @@ class MemorySettlement:
 
     def write(self, settlement: Settlement) -> SettleResult:
         """Write the outcomes for the partitions that the relay still owns."""
-        ready, parked_rows = self.tables.ready, self.tables.parked
+        ready = self.tables.ready
+        parked_rows = self.tables.parked
         sent = sum([self._record_sent(outcome, ready) for outcome in settlement.sent if self._is_owned(outcome.key)])
         sent += sum(
             [
@@ -62,6 +63,7 @@ class MemorySettlement:
                 and (hold.ordering_key.partition_no, hold.head_id) not in self.missing_heads
             ):
                 self._write_hold(hold)
+
         holds_still_needed = [
             ordering_key
             for ordering_key in settlement.freed
@@ -84,9 +86,11 @@ class MemorySettlement:
         previous = self.tables.receipts.get(outcome.key)
         if not existed and previous is not None and (previous.relay, previous.token) == (self.relay_id, token):
             return True
+
         self.tables.receipts[outcome.key] = MemoryReceipt(self.relay_id, token, outcome.partition, outcome.offset)
         if not existed:
             self.vanished.append(outcome.key)
+
         return existed
 
     def _park(self, outcome: Parked, rows: dict[DeliveryKey, ReadyRow] | dict[DeliveryKey, ParkedDelivery]) -> bool:
@@ -104,6 +108,7 @@ class MemorySettlement:
             del rows[outcome.key]
             self.tables.parked[outcome.key] = row
             return True
+
         self.missing_heads.add((outcome.key.partition_no, outcome.key.id))
         current = self.tables.parked.get(outcome.key)
         if current is not None and (current.state, current.attempts, current.error) == (
@@ -112,6 +117,7 @@ class MemorySettlement:
             row.error,
         ):
             return True
+
         self.vanished.append(outcome.key)
         return False
 

@@ -114,6 +114,7 @@ class MemoryStore:
                 # reset the count.
                 if row.crashes >= ISOLATION_THRESHOLD and row.owner and row.owner not in owners_with_events_in_flight:
                     row.crashes = row.recovery_max_id = 0
+
             return [self._claim_partition(partition_no, row) for partition_no, row in free]
 
         return self._run_transaction("acquire", claim_free)
@@ -156,7 +157,8 @@ class MemoryStore:
         """Report whether there are ready deliveries, due deliveries or draining holds."""
 
         def check() -> PendingWork:
-            partition_nos, now = {span.partition_no for span in spans}, self.outbox.clock.now()
+            partition_nos = {span.partition_no for span in spans}
+            now = self.outbox.clock.now()
             ready = any(_ready_in(self._tables.ready, spans))
             drain = any(hold.mode == "drain" for hold in self._holds(partition_nos))
             return PendingWork(ready, bool(self._tables.due(partition_nos, now)), drain, len(self._active_relays()))
@@ -206,6 +208,7 @@ class MemoryStore:
             for progress in still_owned:
                 self._save_progress(progress)
                 self._extend_lease(self._tables.partitions[progress.lease.partition_no])
+
             tokens = {progress.lease.partition_no: progress.lease.token for progress in still_owned}
             written = MemorySettlement(self._tables, self.relay_id, tokens, self.outbox.clock.now()).write(settlement)
             return written._replace(lost=tuple(lost))
@@ -249,9 +252,11 @@ class MemoryStore:
         if row.owner and row.in_flight_max_id:  # the owner crashed or lost its lease with events in flight
             row.crashes += 1
             row.recovery_max_id = max(row.recovery_max_id, min(row.in_flight_max_id, last_row_id))
+
         row.in_flight_max_id = 0  # 0 records that nothing is in flight
         if row.low_watermark > last_row_id:  # row IDs are reused after a database restore
             row.low_watermark = 0
+
         # The nonce tells two leases apart if a database restore causes a fencing token to be reused.
         row.owner, row.token, row.nonce = self.relay_id, row.token + 1, next(self._tables.nonces)
         self._extend_lease(row)
@@ -290,14 +295,17 @@ class MemoryStore:
             message = self._tables.message(key)
             if message is not None and key_hash in held:  # a blocked event is not published, so omit its payload
                 message = message._replace(payload=b"")
+
             total_bytes += 0 if message is None else len(message.payload)
             if rows_read and total_bytes > max_bytes:
                 break
+
             rows_read += 1
             if message is None:
                 dangling.append(DanglingDelivery(key, key_hash, attempts, isolated_attempts))
             else:
                 deliveries.append(Delivery(key, key_hash, attempts, isolated_attempts, message))
+
         return ReadResult(deliveries, dangling, rows_read < len(rows))
 
     def _holds(self, partition_nos: Collection[int]) -> Iterable[Hold]:
@@ -317,9 +325,11 @@ class MemoryStore:
             del self._tables.parked[key]
             self._tables.ready.setdefault(key, ReadyRow(row.ordering_key.key_hash, row.attempts, row.isolated_attempts))
             lowest_ids[key.partition_no] = min(key.id, lowest_ids.get(key.partition_no, key.id))
+
         for partition_no, lowest_id in lowest_ids.items():
             partition = self._tables.partitions[partition_no]
             partition.low_watermark = min(partition.low_watermark, lowest_id - 1)
+
         return lowest_ids
 
 

@@ -80,4 +80,5 @@ def run_mistake(mistake: Mistake, url: str | None, rounds: int) -> MistakeResult
             Harness(database, broker, rounds) as harness,
         ):
             measurements[wrong] = mistake.program(harness, wrong)
+
     return MistakeResult(mistake, database.name, measurements[True], measurements[False])

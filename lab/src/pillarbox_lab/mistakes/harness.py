@@ -81,7 +81,8 @@ class Harness(ExitStack):
         """Publish the outbox's events, consume them with an inbox, and compare alarms with notifications."""
         self.start_relay(outbox_database)
         self.drain(outbox_database)
-        sources, retry = [self.broker.source(_CONSUMER_NAME)], RetryPolicy(base=0.05, cap=0.1)
+        sources = [self.broker.source(_CONSUMER_NAME)]
+        retry = RetryPolicy(base=0.05, cap=0.1)
         consumer = IsolatedConsumer(
             _CONSUMER_NAME,
             database=self.consumer_engine,
@@ -93,7 +94,9 @@ class Harness(ExitStack):
         with consumer.start():
             _wait_until(lambda: self.broker.consumer_position(_CONSUMER_NAME)["lag"] == 0, "consumed")
             _wait_until(lambda: _count_rows(self.consumer_engine, inbox_parked) == 0, "retried")
-        rows, notified = _count_rows(self.shop, lab_alarm), _count_rows(self.consumer_engine, lab_notification)
+
+        rows = _count_rows(self.shop, lab_alarm)
+        notified = _count_rows(self.consumer_engine, lab_notification)
         figures = {
             "requests": len(self.alarms),
             "alarm rows": rows,

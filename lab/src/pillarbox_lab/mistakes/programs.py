@@ -30,7 +30,8 @@ CHUNK_SIZE: Final = 500
 
 def run_ddl_in_transaction(harness: Harness, wrong: bool) -> Measurements:
     """Create a table inside the transaction. Every second request fails and should roll back completely."""
-    outbox, create = Outbox(bind=harness.shop), text("CREATE TABLE IF NOT EXISTS lab_today (celsius INTEGER)")
+    outbox = Outbox(bind=harness.shop)
+    create = text("CREATE TABLE IF NOT EXISTS lab_today (celsius INTEGER)")
     with harness.shop.begin() as connection:
         connection.execute(create)
 
@@ -39,6 +40,7 @@ def run_ddl_in_transaction(harness: Harness, wrong: bool) -> Measurements:
             session.execute(insert(lab_alarm).values(alarm.row))
             if wrong:
                 session.execute(create)  # MySQL commits implicitly here, even though the table exists.
+
             outbox.add(session, alarm.event, to=harness.broker.destination)
             harness.inject_fault(alarm)
 
@@ -72,6 +74,7 @@ def send_with_new_ids(harness: Harness, wrong: bool) -> Measurements:
     def request(alarm: Alarm) -> None:
         with harness.shop.begin() as connection:
             connection.execute(insert(lab_alarm).values(alarm.row))
+
         for _attempt in range(2):
             with suppress(InjectedError):
                 app.send(replace(alarm, event_id=str(uuid4())) if wrong else alarm)
@@ -111,7 +114,8 @@ def add_huge_transaction(harness: Harness, wrong: bool) -> Measurements:
     The program adds 1,000 events for each alarm in the harness, and increases `max_events` to allow that many.
     The correction commits each chunk and waits until it is published. Delays are measured with the database's clock.
     """
-    total, to = 1_000 * len(harness.alarms), harness.broker.destination
+    total = 1_000 * len(harness.alarms)
+    to = harness.broker.destination
     chunk = [Event(AlarmRaised("imported", 20), key=str(number)) for number in range(CHUNK_SIZE)]
     default_error = _error_with_default_limits(harness, chunk * (total // CHUNK_SIZE if wrong else 1))
     outbox = Outbox(bind=harness.shop, max_events=total)
@@ -123,9 +127,11 @@ def add_huge_transaction(harness: Harness, wrong: bool) -> Measurements:
             if not wrong:
                 session.commit()
                 harness.drain(harness.database)
+
         session.commit()
         alarm = outbox.add(session, harness.alarms[0].event, to)
         session.commit()
+
     harness.drain(harness.database)
     (first_added, first_sent), (last_added, _), (alarm_added, alarm_sent) = (
         _added_and_sent_at(harness, queued.id) for queued in (added[0], added[-1], alarm)
@@ -152,7 +158,8 @@ def _error_with_default_limits(harness: Harness, events: list[Event[AlarmRaised]
 def _added_and_sent_at(harness: Harness, event_id: str) -> tuple[float, float]:
     (facts,) = harness.database.facts([EventId(event_id)], ())
     assert isinstance(facts.outbox, Row)
-    written, sent = facts.outbox.at, facts.history[-1].at
+    written = facts.outbox.at
+    sent = facts.history[-1].at
     assert written is not None
     assert sent is not None
     return written, sent

@@ -146,6 +146,7 @@ class LabConnection:
                             replies.put(command)
                     case _:
                         self._pending_replies[command["ticket"]].put(command)
+
         os._exit(ABNORMAL_EXIT_STATUS)  # The lab has exited.
 
 
@@ -155,17 +156,21 @@ Role = Callable[[Task, LabConnection], None]
 
 def run_role(roles: Mapping[str, Role], command: Mapping[str, Any]) -> int:
     """Run the role that a start command names in this process, and return the exit status."""
-    role, task = command["role"], command["task"]
+    role = command["role"]
+    task = command["task"]
     with open(command["log"], "ab") as log:
         if log.tell() > MAX_LOG_BYTES:
             log.truncate(0)
+
         os.dup2(log.fileno(), STDOUT)
         os.dup2(log.fileno(), STDERR)
+
     logging.basicConfig(level=logging.WARNING, format=f"%(asctime)s {role} %(process)d %(name)s %(message)s")
     fault = None
     if task["kill_at"]:
         point, nth_time = task["kill_at"]
         fault = signal_at(point, SIGKILL, nth_time)
+
     lab = LabConnection(
         task["lab"], task["name"], frozenset(task["pause_at"]), report_points=task["report_points"], fault=fault
     )
@@ -177,4 +182,5 @@ def run_role(roles: Mapping[str, Role], command: Mapping[str, Any]) -> int:
         sys.stderr.flush()
         lab.report("ended", error=f"exception {type(error).__name__}: {error}")
         return 1
+
     return 0

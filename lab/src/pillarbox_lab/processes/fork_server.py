@@ -46,6 +46,7 @@ class ForkServer:
         self._wakeup_read, self._wakeup_write = os.pipe()
         for descriptor in (self._wakeup_read, self._wakeup_write):
             os.set_blocking(descriptor, False)
+
         signal.set_wakeup_fd(self._wakeup_write, warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda *_: None)  # Only a signal with a handler writes to the wakeup pipe.
 
@@ -57,11 +58,14 @@ class ForkServer:
             if self._wakeup_read in ready:
                 with suppress(BlockingIOError):
                     os.read(self._wakeup_read, 65_536)
+
                 self._reap_and_report()
+
             if self._commands in ready:
                 data = os.read(self._commands, 65_536)
                 if not data:
                     return self._kill_children()
+
                 *lines, partial_line = (partial_line + data).split(b"\n")
                 for line in lines:
                     self._execute(json.loads(line))
@@ -71,9 +75,11 @@ class ForkServer:
             pid = os.fork()
             if pid == 0:
                 self._run_child(command)
+
             self._children.add(pid)
             self._report({"is": "started", "name": command["name"], "pid": pid})
             return
+
         self._reap_and_report()  # Never signal a child that has exited: its process ID may be reused.
         if command["pid"] in self._children:
             os.kill(command["pid"], command["signal"])
@@ -86,6 +92,7 @@ class ForkServer:
             os.dup2(os.open(os.devnull, os.O_RDONLY), STDIN)
             for descriptor in (self._parent_pipe_write, self._reports, self._wakeup_read, self._wakeup_write):
                 os.close(descriptor)
+
             threading.Thread(target=self._exit_with_server, name="fork server", daemon=True).start()
             status = run_role(self._roles, command)
         finally:
@@ -101,9 +108,11 @@ class ForkServer:
             pid, status = os.waitpid(-1, os.WNOHANG | os.WUNTRACED)
             if pid == 0:
                 return
+
             if os.WIFSTOPPED(status):
                 self._report({"is": "stopped", "pid": pid})
                 continue
+
             self._children.discard(pid)
             reason = f"signal {os.WTERMSIG(status)}" if os.WIFSIGNALED(status) else f"status {os.WEXITSTATUS(status)}"
             self._report({"is": "ended", "pid": pid, "how": reason})

@@ -37,11 +37,14 @@ class Launcher:
         self._stack = ExitStack()
         folder = self._stack.enter_context(temporary_folder("processes"))
         if sys.platform == "win32":
-            server, creation_flags = "spawn_server", subprocess.CREATE_NEW_PROCESS_GROUP
+            server = "spawn_server"
+            creation_flags = subprocess.CREATE_NEW_PROCESS_GROUP
             self._socket_path = rf"\\.\pipe\{folder.name}"
         else:
-            server, creation_flags = "fork_server", 0
+            server = "fork_server"
+            creation_flags = 0
             self._socket_path = str(folder / "call")
+
         try:
             self._listener = self._stack.enter_context(Listener(self._socket_path, backlog=100))
         except OSError as error:
@@ -50,6 +53,7 @@ class Launcher:
                 f"Cannot create the lab's socket at {self._socket_path}: {error}.",
                 fix="Set TMPDIR to a directory with a shorter path. A socket path is limited to about 100 characters.",
             ) from error
+
         self._closing = False
         self._processes: dict[str, Process] = {}
         self._by_pid: dict[int, Process] = {}
@@ -66,6 +70,7 @@ class Launcher:
                 start_new_session=True,
                 creationflags=creation_flags,
             )
+
         assert self._fork_server.stdin is not None
         assert self._fork_server.stdout is not None
         self._commands: IO[bytes] = self._fork_server.stdin
@@ -83,15 +88,18 @@ class Launcher:
     def __exit__(self, *_: object) -> None:
         with suppress(BrokenPipeError):  # The fork server has already exited.
             self._commands.close()  # This makes the fork server kill its children and exit.
+
         try:
             self._fork_server.wait(10)
         except subprocess.TimeoutExpired:
             self._fork_server.kill()
             self._fork_server.wait(10)
+
         self._closing = True
         with Client(self._socket_path):  # Only a connection ends a call of accept() on every platform.
             for thread in self._threads:
                 thread.join(5)
+
         self._reports.close()
         self._stack.close()
 
@@ -125,6 +133,7 @@ class Launcher:
         process = Process(role, name, self._signal, check)
         with self._lock:
             self._processes[name] = process
+
         child_task = {
             **task,
             "lab": self._socket_path,
@@ -158,6 +167,7 @@ class Launcher:
                 self._by_pid[report["pid"]].update(frozen=True)
             else:
                 self._by_pid.pop(report["pid"]).on_exit(report["how"])
+
         for process in list(self._by_pid.values()):  # The fork server has exited, and its children exit with it.
             process.on_exit("signal 9")
 

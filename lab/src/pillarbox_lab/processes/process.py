@@ -96,15 +96,18 @@ class Process:
             report = self.next_report(min(0.5, max(0.0, deadline - time.monotonic())))
             if report is None and self.has_exited and not self._unread:
                 return None
+
             if report is None and time.monotonic() > deadline:
                 last = self.reached[-1].point if self.reached else "its start"
                 raise LabError(
                     f"The {self.role} process {self.pid} did not reach {' or '.join(points)} within {timeout:g} s"
                     f" after {last}."
                 )
+
             if report is not None:
                 if report.point in points:
                     return report
+
                 self.resume(report)
 
     def wait_for(self, point: str, timeout: float = PROCESS_TIMEOUT) -> Reached:
@@ -233,6 +236,7 @@ class Process:
                 reached = Reached(report["at"], report["point"], event_id, report.get("ticket"))
                 self.reached.append(reached)
                 self._unread.append(reached)
+
             self._changed.notify_all()
 
     def on_exit(self, cause: str) -> None:

@@ -61,6 +61,7 @@ def _start_child(roles_module: str, command: dict[str, Any]) -> subprocess.Popen
 def _send_signal(child: subprocess.Popen[bytes], number: int) -> None:
     if child.poll() is not None:
         return
+
     with suppress(psutil.NoSuchProcess, psutil.AccessDenied, OSError):  # The child is already exiting.
         # In a virtual environment, python.exe only starts the real interpreter as its own child.
         parent = psutil.Process(child.pid)
@@ -71,6 +72,7 @@ def _send_signal(child: subprocess.Popen[bytes], number: int) -> None:
                 process.resume()
             else:
                 os.kill(process.pid, number)
+
         if number == SIGSTOP:
             _report({"is": "stopped", "pid": child.pid})
 

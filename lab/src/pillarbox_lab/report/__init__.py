@@ -19,9 +19,11 @@ def write_reports(folder: Path) -> tuple[Path, ...]:
     """
     from pillarbox_lab.kafka.experiment import load_experiments
 
-    run, experiments = load_run(folder), load_experiments(folder)
+    run = load_run(folder)
+    experiments = load_experiments(folder)
     reports = {name: render_html(run, language, experiments) for language, name in HTML_FILES.items()}
     reports |= {"report.md": render_markdown(run), "report.json": dump_json(to_json(run))}
     for name, text in reports.items():
         write_atomically(folder / name, text)
+
     return tuple(folder / name for name in reports)

@@ -116,6 +116,7 @@ def cell_state(cell: CellResult) -> CellState:
         return CellState.ERROR
     if cell.surprises:
         return CellState.UNEXPECTED
+
     worst = next(iter(outcome_counts(cell)))
     return {FaultResult.NOTHING: CellState.OK, FaultResult.DUPLICATE: CellState.DUPLICATE}.get(worst, CellState.HARMFUL)
 

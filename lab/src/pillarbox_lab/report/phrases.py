@@ -106,6 +106,7 @@ def describe_surprises(cell: CellResult) -> list[str]:
             )
         else:
             missing.append(gettext("expected but not observed: {outcome}", outcome=OUTCOME_NAMES[outcome]))
+
     return observed + missing
 
 
@@ -140,13 +141,16 @@ def summarize(run: Run) -> Iterator[SummaryLine]:
     if not run.complete:
         message = gettext("This run was interrupted. The report contains only the cells that had finished.")
         yield SummaryLine("notice", None, [message])
+
     cells = ordered_cells(run)
     for cell in cells:
         if cell.surprises:
             yield SummaryLine("unexpected", cell, describe_surprises(cell))
+
     for cell in cells:
         if cell_state(cell) is CellState.ERROR:
             yield SummaryLine("error", cell, [truncate(_short_error(cell), 300)])
+
     if run.complete and as_expected(run):
         if completed := count_completed(run):
             message = ngettext("{n:,} cell ran as expected.", "All {n:,} cells ran as expected.", completed)
@@ -175,6 +179,7 @@ def describe_servers(facts: RunFacts) -> list[str]:
             descriptions.append(
                 " ".join(format_value(part) for part in parts if part and not isinstance(part, NotVisible))
             )
+
     return [description for description in descriptions if description]
 
 
@@ -220,6 +225,7 @@ def format_value(value: Any) -> str:
         return ", ".join(f"{key} {format_value(item)}" for key, item in value.items())
     if isinstance(value, list | tuple):
         return ", ".join(map(format_value, value))
+
     return "-" if value is None else str(value)
 
 

@@ -63,6 +63,7 @@ def _html_environment(language: str) -> Environment:
     def finalize(value: object) -> object:
         if isinstance(value, TranslatableText):
             value = translate_text(value, language)
+
         return phrases.make_printable(value) if isinstance(value, str) and not isinstance(value, Markup) else value
 
     environment = _create_environment(finalize, autoescape=True)

@@ -49,6 +49,7 @@ def build_diagram(cell: CellResult, event_id: EventId) -> tuple[list[DiagramRow]
         active = frozenset(actor for actor in Actor if index in active_rows[actor])
         elapsed = _format_elapsed(entry.at - entries[0].at)
         rows.append(DiagramRow(entry, occurrences, elapsed, gap if gap >= _MIN_LABELED_GAP_SECONDS else None, active))
+
     return rows, len(merged) - len(rows)
 
 

@@ -82,7 +82,9 @@ def broker_sandbox(url: str | None, cell: str) -> Iterator[BrokerSandbox]:
 
         with database_broker_sandbox(cell) as local_sandbox:
             yield local_sandbox
+
         return
+
     broker = _broker_name(url)
     open_sandbox: Callable[[str, Reservation], AbstractContextManager[BrokerSandbox]] = _import_broker_module(
         broker
@@ -102,16 +104,19 @@ def check_name_conflicts(database_url: str | None, broker_url: str | None, *, pr
     checks: list[tuple[str, str, Callable[[str, str], list[str]]]] = []
     if database_url is not None:
         checks.append(("database", database_url, find_conflicting_databases))
+
     if broker_url is not None:
         checks.append(
             ("broker", broker_url, _import_broker_module(f"{_broker_name(broker_url)}_admin").find_conflicting_names)
         )
+
     for server, url, find_conflicts in checks:
         # While another lab run creates or deletes a resource, the resource can briefly lack the lab's marker and look
         # like a conflict, so check repeatedly.
         deadline = time.monotonic() + _RECHECK_TIMEOUT
         while (names := find_conflicts(url, prefix)) and time.monotonic() < deadline:
             time.sleep(0.1)
+
         if names:
             examples = ", ".join(names[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")
             raise LabError(

@@ -80,11 +80,13 @@ def measure_clock_offset(
     >>> round(measure_clock_offset(lambda: 25.01, samples=2, now=lambda: next(ticks)), 3)
     5.0
     """
-    shortest_round_trip, offset = float("inf"), 0.0
+    shortest_round_trip = float("inf")
+    offset = 0.0
     for _ in range(samples):
         before = now()
         server_time = read_clock()
         after = now()
         sample = (after - before, server_time - (before + after) / 2)
         shortest_round_trip, offset = min((shortest_round_trip, offset), sample)
+
     return offset

@@ -172,6 +172,7 @@ def _with_retries(query: Callable[[], T], url: str | URL) -> T:
                 or time.monotonic() > deadline
             ):
                 raise translate_error(error, url) from error
+
             time.sleep(0.2)
 
 
@@ -212,6 +213,7 @@ def server_sandbox(url: str, cell: str) -> Iterator[DatabaseSandbox]:
             try:
                 for name in names:
                     run(partial(dialect.create, name=name))
+
                 shop, consumers = (server.set(database=name).render_as_string(hide_password=False) for name in names)
                 with _set_up_sandbox(dialect, shop, consumers) as sandbox:
                     yield sandbox
@@ -265,8 +267,10 @@ def remove_leftover_databases(url: str) -> list[str]:
 
         if leftovers:
             run(remove)
+
         for reservation in {leftovers[name] for name in removed}:
             delete_journal(reservation.name)
+
     return removed
 
 

@@ -60,6 +60,7 @@ class DatabaseBrokerSandbox:
         """Return all records by partition and offset."""
         with Topics(self.url) as topics:
             records = topics.records(self.topic)
+
         return tuple(
             Record(
                 EventId(record.headers.get("id", f"{record.topic}[{record.partition}]@{record.offset}")),

@@ -41,6 +41,7 @@ class Postgres:
         exists = "SELECT 1 FROM pg_database WHERE datname = :name"
         if connection.execute(text(exists), {"name": name}).first() is None:
             return
+
         other_sessions = (
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = :name AND pid <> pg_backend_pid()"
         )
@@ -49,6 +50,7 @@ class Postgres:
             # An active replication slot makes the drop fail even with FORCE, so wait until its reader has exited.
             readers = "SELECT pg_terminate_backend(active_pid, 10000) FROM pg_replication_slots WHERE database = :name"
             connection.execute(text(readers), {"name": name})
+
         force = " WITH (FORCE)" if (connection.dialect.server_version_info or (0,)) >= (13,) else ""
         connection.exec_driver_sql(f'DROP DATABASE IF EXISTS "{name}"{force}')
 

@@ -78,10 +78,13 @@ def read_facts(
     records_by_event: dict[EventId, list[Record]] = defaultdict(list)
     for record in () if isinstance(records, NotVisible) else records:
         records_by_event[record.event_id].append(record)
+
     ids = tuple(dict.fromkeys(chain(event_ids, records_by_event)))
-    alarms, outbox = _fetch_rows(shop, _ALARM_QUERY, ids), _fetch_rows(shop, _OUTBOX_QUERY, ids)
+    alarms = _fetch_rows(shop, _ALARM_QUERY, ids)
+    outbox = _fetch_rows(shop, _OUTBOX_QUERY, ids)
     histories = [_fetch_rows(shop, query, ids) for query in _HISTORY_QUERIES]
-    inbox_records, effects = _fetch_rows(consumers, _INBOX_QUERY, ids), _fetch_rows(consumers, _EFFECT_QUERY, ids)
+    inbox_records = _fetch_rows(consumers, _INBOX_QUERY, ids)
+    effects = _fetch_rows(consumers, _EFFECT_QUERY, ids)
     return tuple(
         Facts(
             event_id,
@@ -107,6 +110,7 @@ def _fetch_rows(connection: Connection, query: _Query, ids: Sequence[EventId]) -
             grouped[EventId(str(values["event_id"]))].append(
                 Row(query.table, columns, _to_unix_time(values[query.time_column]))
             )
+
     return grouped
 
 

@@ -98,6 +98,7 @@ class KafkaSandbox:
         topics = observe_topics(self.url, [self.topic], timeout=REQUEST_TIMEOUT)
         if not topics:
             raise LabError(f"The topic {self.topic} no longer exists.", fix="Do not delete topics while the lab runs.")
+
         topic = topics[0]
         committed = len(self.records())
         return {
@@ -148,6 +149,7 @@ class KafkaSandbox:
             values = {name: entries[name].value for name in names if name in entries}
         except BrokerError as error:
             values = dict.fromkeys(names, NotVisible(error.message))
+
         metadata = fetch_metadata(self._admin)
         return {
             "broker": self.name,
@@ -180,6 +182,7 @@ class KafkaSandbox:
             producer.flush(REQUEST_TIMEOUT)
             if not timestamps:
                 raise BrokerUnavailableError("Kafka did not acknowledge a record within 10 s.")
+
             return timestamps[0] / 1000 + 0.0005  # add half a millisecond, because the broker rounds down
 
         return measure_clock_offset(read_clock)
@@ -194,6 +197,7 @@ def sandbox(url: str, reservation: Reservation) -> Iterator[KafkaSandbox]:
     except BrokerError:
         delete_journal(reservation.name)  # nothing was created, so delete the local record of the reserved name
         raise
+
     settings = {MIN_IN_SYNC: "2"} if replicas == 3 else {}  # smaller clusters keep the broker's default
     try:
         create_topics(
@@ -274,6 +278,7 @@ def _read_to_end(reader: Consumer, topic: str) -> Iterator[Message]:
                 unfinished.discard(message.partition() or 0)
             elif error.fatal() or error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:  # other errors are transient
                 raise KafkaException(error)
+
         if unfinished and time.monotonic() > deadline:
             raise BrokerUnavailableError(
                 f"Partitions {sorted(unfinished)} of {topic} were not read within {_READ_TIMEOUT:g} s."

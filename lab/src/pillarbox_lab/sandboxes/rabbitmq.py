@@ -173,6 +173,7 @@ def sandbox(url: str, reservation: Reservation) -> Iterator[RabbitSandbox]:
     # The lab declares its own queues without a delivery limit, and must also work without the management API.
     if "allow_delivery_limit=" not in url:
         url += f"{'&' if '?' in url else '?'}allow_delivery_limit=*&allow_discard=*"
+
     sandbox = RabbitSandbox(url, reservation.name, parsed, ManagementClient(parsed))
     connected = False
     try:
@@ -182,6 +183,7 @@ def sandbox(url: str, reservation: Reservation) -> Iterator[RabbitSandbox]:
                 reservation.name, "topic", durable=True, arguments={MARKER_ARGUMENT: OWNERSHIP_MARKER}
             )
             sandbox._declare_queue(channel, sandbox.audit_stream, _STREAM_ARGUMENTS)
+
         yield sandbox
     finally:
         with reservation.cleanup():
@@ -226,11 +228,13 @@ def read_stream(channel: BlockingChannel, stream: str) -> Iterator[tuple[int, pi
     for method, properties, _ in channel.consume(stream, arguments=arguments, inactivity_timeout=_INACTIVITY_TIMEOUT):
         if method is None or properties is None:
             raise BrokerUnavailableError(f"RabbitMQ delivered nothing from {stream} for {_INACTIVITY_TIMEOUT:g} s.")
+
         if properties.type == _SENTINEL_TYPE:
             if properties.message_id == sentinel_id:
                 return
         else:
             yield int((properties.headers or {})[_OFFSET_HEADER]), properties
+
         unacknowledged += 1
         if unacknowledged >= _PREFETCH // 2:  # on a stream, an ack removes nothing; it lets the broker send more
             assert method.delivery_tag is not None

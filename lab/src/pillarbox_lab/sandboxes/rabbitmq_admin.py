@@ -44,9 +44,11 @@ def find_conflicting_names(url: str, prefix: str) -> list[str]:
     """Return the exchanges and queues whose names start with ``prefix`` but that the lab did not create."""
     api = ManagementClient(parse_rabbitmq_url(url, connect_timeout=5.0))
     try:
-        exchanges, queues = api.names("exchanges"), api.names("queues")
+        exchanges = api.names("exchanges")
+        queues = api.names("queues")
     except ManagementUnavailableError:
         return []
+
     marked_exchanges = {
         name for name, arguments in exchanges.items() if arguments.get(MARKER_ARGUMENT) == OWNERSHIP_MARKER
     }
@@ -65,10 +67,12 @@ def remove_leftover_names(url: str) -> list[str]:
         leftovers = _list_related(api, bases) if bases else set()
         if leftovers is None:  # without the management API, check the names that every run creates
             leftovers = _find_existing(parsed, bases | {f"{name}.audit" for name in bases})
+
         delete_exchanges_and_queues(parsed, api, leftovers & bases, leftovers - bases)
         for reservation in reservations:
             if reservation.name in leftovers:
                 delete_journal(reservation.name)
+
     return sorted(leftovers)
 
 
@@ -100,12 +104,14 @@ def _find_existing(parsed: RabbitUrl, names: Collection[str]) -> set[str]:
             for method in ("queue_declare", "exchange_declare"):
                 if channel.is_closed:
                     channel = channel.connection.channel()  # a "not found" reply closes the channel
+
                 try:
                     getattr(channel, method)(name, passive=True)
                     existing.add(name)
                 except ChannelClosedByBroker as error:
                     if error.reply_code != _NOT_FOUND:
                         raise
+
     return existing
 
 
@@ -136,6 +142,7 @@ def open_channel(parsed: RabbitUrl) -> Iterator[BlockingChannel]:
         raise BrokerUnavailableError(
             f"RabbitMQ at {parsed.redacted} is unreachable: {describe_error(error)}."
         ) from error
+
     try:
         yield connection.channel()
     except (AMQPError, OSError) as error:

@@ -109,6 +109,7 @@ def reserve_name(kind: str, cell: str) -> Iterator[Reservation]:
                 journal_folder(),
                 error.strerror,
             )
+
         yield reservation
         if not reservation.cleanup_failed:
             delete_journal(name)
@@ -131,6 +132,7 @@ def abandoned_reservations(kind: str) -> Iterator[tuple[Reservation, ...]]:
                 elif (reservation := _read_journal(path)) and reservation.kind == kind:
                     reservations.append(reservation)
                     locks.enter_context(lock.pop_all())
+
         yield tuple(reservations)
 
 
@@ -170,6 +172,7 @@ def temporary_folder(cell: str) -> Iterator[Path]:
                 f"Cannot create the temporary folder {reservation.folder}: {error.strerror}.",
                 fix="Set TMPDIR to a writable folder.",
             ) from error
+
         try:
             yield reservation.folder
         finally:
@@ -225,6 +228,7 @@ def _read_journal(path: Path) -> Reservation | None:
         reservation = Reservation(entry["kind"], entry["name"], entry["cell"], Path(entry["folder"]))
     except (OSError, ValueError, KeyError, TypeError):  # killed while writing, so no resource was created yet
         return None
+
     return (
         reservation
         if reservation.name == path.stem and reserved_base_name(reservation.name) == reservation.name

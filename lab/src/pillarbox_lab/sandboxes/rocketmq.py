@@ -103,10 +103,8 @@ class RocketMQSandbox:
 
     def state(self) -> Mapping[str, Any]:
         """Return the numbers of records, half messages, check-backs and expired half messages."""
-        half_messages, expired = (
-            self.half_messages(),
-            read_messages(self._broker, EXPIRED_TOPIC, self._start_offsets[EXPIRED_TOPIC]),
-        )
+        half_messages = self.half_messages()
+        expired = read_messages(self._broker, EXPIRED_TOPIC, self._start_offsets[EXPIRED_TOPIC])
         checks = sum(_CHECK_COUNT_PROPERTY in message.properties for message in half_messages)
         return {
             "topic": self.topic,

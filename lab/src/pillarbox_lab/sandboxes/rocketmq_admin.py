@@ -28,7 +28,8 @@ REQUEST_TIMEOUT: Final = 30.0
 _NOT_FOUND_CODES: Final = frozenset({17, 19, 22})  # no such topic, no new message, no offset yet
 _PROTOCOL_VERSION: Final = 413  # RocketMQ's number for version 5.0.0
 # Flags of a stored message. Each one marks an address as IPv6, which takes 12 bytes more than IPv4.
-_PRODUCER_IS_IPV6, _BROKER_IS_IPV6 = 16, 32
+_PRODUCER_IS_IPV6 = 16
+_BROKER_IS_IPV6 = 32
 
 
 class Request(IntEnum):
@@ -82,6 +83,7 @@ def parse_endpoints(url: str) -> Endpoints:
         options = parse_qs(parts.query)
         if parts.scheme != "rocketmq" or parts.username or options.keys() - {"broker"}:
             raise ValueError
+
         proxy = _parse_address(parts.netloc, 8081)
         return Endpoints(proxy, _parse_address(options.get("broker", [proxy.host])[0], 10911))
     except ValueError:
@@ -110,14 +112,18 @@ def send_request(server: Address, request: Request, **fields: object) -> Respons
             connection.sendall(struct.pack(">II", len(header) + 4, len(header)) + header)
             frame_size, header_size = struct.unpack(">II", stream.read(8))
             # The highest byte of header_size is the serialization format. The other three bytes are the length.
-            response, body = json.loads(stream.read(header_size & 0xFFFFFF)), stream.read(frame_size - header_size - 4)
+            response = json.loads(stream.read(header_size & 0xFFFFFF))
+            body = stream.read(frame_size - header_size - 4)
     except (OSError, ValueError, struct.error) as error:
         raise BrokerUnavailableError(f"{server_name} did not respond to {request.name}: {error}.", fix=fix) from error
+
     if response["code"] in _NOT_FOUND_CODES:
         return Response({}, b"")
+
     if response["code"] != 0:
         reason = f"{response.get('remark')} ({response['code']})"
         raise BrokerUnavailableError(f"{server_name} rejected {request.name}: {reason}.", fix=fix)
+
     return Response(response.get("extFields", {}), body)
 
 
@@ -142,9 +148,11 @@ def read_messages(broker: Address, topic: str, offset: int = 0) -> Iterator[Stor
         )
         if not body:
             raise BrokerUnavailableError(f"RocketMQ returned no message for offset {offset} of {topic}.")
+
         messages = io.BytesIO(body)
         while messages.tell() < len(body):
             yield _decode_message(messages)
+
         offset = int(fields["nextBeginOffset"])
 
 
@@ -182,6 +190,7 @@ def create_topic(broker: Address, topic: str) -> None:
                 raise BrokerUnavailableError(
                     f"RocketMQ's name server has no route to {topic} after {REQUEST_TIMEOUT:g} s."
                 )
+
             time.sleep(0.05)
 
 

@@ -45,7 +45,8 @@ def drain(
     on_progress: Callable[[float], None],
 ) -> DrainResult:
     """Wait up to ``timeout`` seconds until all events are published and applied, replaying suspects meanwhile."""
-    elapsed, replayed = 0.0, 0
+    elapsed = 0.0
+    replayed = 0
 
     def report_total(seconds: float) -> None:
         on_progress(elapsed + seconds)
@@ -55,7 +56,9 @@ def drain(
         elapsed += seconds
         if done:
             return DrainResult(drained=True, seconds=elapsed, replayed=replayed)
+
         replayed += replay_suspects(shop_url)
+
     return DrainResult(drained=False, seconds=elapsed, replayed=replayed)
 
 
@@ -75,7 +78,8 @@ def drain_final_events(
     miss that the consumer would apply the event twice.
     """
     engine = create_application_engine(shop_url)
-    write_alarms, devices = make_transaction_writer(engine, destination), device_names(key_count)
+    write_alarms = make_transaction_writer(engine, destination)
+    devices = device_names(key_count)
     for start in range(0, len(devices), _FINAL_EVENTS_PER_TRANSACTION):
         write_alarms(devices[start : start + _FINAL_EVENTS_PER_TRANSACTION])
     engine.dispose()
@@ -95,7 +99,9 @@ def _wait_until_drained(
             on_progress(elapsed)
             if monitor.is_drained():
                 return True, elapsed
+
         supervisor.poll(_POLL_INTERVAL)
+
     return False, timeout
 
 

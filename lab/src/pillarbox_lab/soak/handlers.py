@@ -90,6 +90,7 @@ def _fail_sometimes(event: Received[NumberedAlarm], connection: Connection) -> N
         raise IntentionalHandlerError("This event fails until it is replayed.")
     if choice < _FAILS_TWICE and event.attempt <= 2:
         raise IntentionalHandlerError("This event fails twice.")
+
     outage, seconds = divmod(int(time.time()), _OUTAGE_INTERVAL)
     key_fraction = _OUTAGE_KEY_FRACTIONS[outage % len(_OUTAGE_KEY_FRACTIONS)]
     if seconds < _OUTAGE_SECONDS and Random(f"{alarm.device} outage {outage}").random() < key_fraction:

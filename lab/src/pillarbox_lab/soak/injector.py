@@ -70,11 +70,13 @@ class CommandRunner:
         except OSError as error:
             self._record(TimelineEntry(time.time(), "disturb", command, f"failed to start: {error.strerror}"))
             return
+
         try:
             outcome = f"status {self._process.wait(self._timeout)}"
         except subprocess.TimeoutExpired:
             self._kill()
             outcome = f"killed after {self._timeout:g} s"
+
         self._record(TimelineEntry(time.time(), "disturb", command, outcome, round(time.monotonic() - started, 3)))
 
     def _kill(self) -> None:
@@ -187,13 +189,16 @@ class FaultInjector:
         while (elapsed := time.monotonic() - started) < seconds:
             while upcoming and upcoming[0].at <= elapsed:
                 overdue.append(upcoming.popleft())
+
             for scheduled in [overdue.popleft() for _ in range(len(overdue))]:
                 if self._inject(scheduled.fault):
                     continue
+
                 if elapsed - scheduled.at < _PROCESS_WAIT_TIMEOUT and isinstance(scheduled.fault, ProcessFault):
                     overdue.append(scheduled)
                 else:
                     self.record(TimelineEntry(time.time(), "skipped", *_describe_skipped(scheduled.fault)))
+
             self._poll(min(_POLL_INTERVAL, max(0.0, upcoming[0].at - elapsed)) if upcoming else _POLL_INTERVAL)
             if elapsed - reported_at >= 0.25:
                 reported_at = elapsed

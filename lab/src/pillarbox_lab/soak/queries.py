@@ -133,12 +133,14 @@ class ProgressMonitor:
                 and _count_waiting(self._shop) == 0
                 and _fetch_int(self._consumers, "SELECT COUNT(*) FROM pillarbox_inbox_hold") == 0
             )
+
         return False
 
     def _run(self) -> None:
         while not self._stopped.wait(self._interval):
             with suppress(SQLAlchemyError):
-                waiting, written = _count_waiting(self._shop), _fetch_int(self._shop, _LAST_WRITTEN_SQL)
+                waiting = _count_waiting(self._shop)
+                written = _fetch_int(self._shop, _LAST_WRITTEN_SQL)
                 self.samples.append(
                     Sample(time.time(), waiting, written, _fetch_int(self._consumers, _LAST_APPLIED_SQL))
                 )

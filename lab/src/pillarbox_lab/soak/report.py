@@ -54,6 +54,7 @@ def summary_figures(result: SoakResult) -> Iterator[tuple[str, Any]]:
         yield "duplicates in the broker", verification.duplicates
         yield "events sent more than once", verification.repeated
         yield "most copies of one event", verification.max_copies
+
     yield "applied", verification.applied
     yield "dead letters replayed", verification.replays
     yield "handlers repeated without a transaction", verification.repeated_calls
@@ -87,12 +88,15 @@ def render_terminal(result: SoakResult) -> Group:
     counts.add_column("value", justify="right")
     for name, value in summary_figures(result):
         counts.add_row(name, f"{value:,}")
+
     kills = Table(title="Kills", title_justify="left")
     for column in ("role", "fault point"):
         kills.add_column(column)
+
     kills.add_column("times", justify="right")
     for (role, point), times in result.kills_by_point.items():
         kills.add_row(role, point, str(times))
+
     summary = Text(summarize_result(result), style="green" if result.passed else "bold red")
     return Group(counts, kills, *(Text(_describe_evidence(evidence)) for evidence in result.evidence), summary)
 
@@ -113,6 +117,7 @@ def _markdown_lines(result: SoakResult) -> Iterator[str]:
     )
     if not result.complete:
         yield "Fault injection was interrupted early."
+
     yield from ("", "```sh", result.command or "pillarbox lab soak", "```", "")
     yield from _render_table(
         "Summary", ("figure", "value"), ((name, f"{value:,}") for name, value in summary_figures(result))
@@ -124,6 +129,7 @@ def _markdown_lines(result: SoakResult) -> Iterator[str]:
     )
     for link, reason in result.unavailable_links.items():
         yield f"No network faults were injected on the {link} connection: {reason}."
+
     yield ""
     yield from _timeline_chart(result)
     if result.evidence:
@@ -131,6 +137,7 @@ def _markdown_lines(result: SoakResult) -> Iterator[str]:
         for evidence in result.evidence:
             yield from (f"### {evidence.finding.event_id}", "", _describe_evidence(evidence), "", "```json")
             yield from (json.dumps(to_json(evidence.facts), ensure_ascii=False, indent=1), "```", "")
+
     settings = [
         *_flatten("machine", result.machine),
         *_flatten("version", result.versions),
@@ -144,18 +151,23 @@ def _markdown_lines(result: SoakResult) -> Iterator[str]:
 def _timeline_chart(result: SoakResult) -> Iterator[str]:
     if not result.samples:
         return
-    start_time, end_time = result.samples[0].at, max(result.samples[-1].at, result.samples[0].at + 1)
+
+    start_time = result.samples[0].at
+    end_time = max(result.samples[-1].at, result.samples[0].at + 1)
 
     def column(at: float) -> int:
         return min(_CHART_COLUMNS - 1, max(0, int((at - start_time) / (end_time - start_time) * _CHART_COLUMNS)))
 
-    kills, waiting = [0] * _CHART_COLUMNS, [0] * _CHART_COLUMNS
+    kills = [0] * _CHART_COLUMNS
+    waiting = [0] * _CHART_COLUMNS
     for entry in result.timeline:
         if entry.kind == "kill":
             kills[column(entry.at)] += 1
+
     for sample in result.samples:
         index = column(sample.at)
         waiting[index] = max(waiting[index], sample.waiting)
+
     yield from ("## Over time", "", f"Each column is {(end_time - start_time) / _CHART_COLUMNS:.1f} s.", "", "```text")
     yield f"kills    |{_render_bars(kills)}| at most {max(kills):,}"
     yield f"backlog  |{_render_bars(waiting)}| at most {max(waiting):,}"

@@ -46,7 +46,8 @@ _MARGIN_SECONDS: Final = CONSUMER_LEASE_SECONDS
 def find_disruptions(timeline: Iterable[TimelineEntry]) -> Iterator[Disruption]:
     """Yield the periods in which a consumer process was killed or frozen, or may have been without its database."""
     for entry in timeline:
-        start, end = entry.at - _MARGIN_SECONDS, entry.at + (entry.seconds or 0.0) + _MARGIN_SECONDS
+        start = entry.at - _MARGIN_SECONDS
+        end = entry.at + (entry.seconds or 0.0) + _MARGIN_SECONDS
         if entry.kind in ("kill", "unexpected exit"):
             yield Disruption(entry.target, start, entry.at)
         elif entry.kind == "freeze":
@@ -143,6 +144,7 @@ class SoakResult(Model, frozen=True):
                     counts[f"skipped {entry.detail}"] += 1
                 case "stage":
                     continue
+
         return dict(sorted(counts.items()))
 
     @property

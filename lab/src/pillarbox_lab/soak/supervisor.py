@@ -97,12 +97,14 @@ class Supervisor:
             slot = next(iter(available), None)
         if slot is None or slot.process is None:
             return False
+
         slot.fault, slot.force_at, slot.forced = fault, time.monotonic(), False
         if fault.point is None or slot.thaw_at is not None:
             self._signal_now(slot)
         else:
             slot.force_at += FAULT_POINT_TIMEOUT
             slot.process.signal_at(fault.point, _signal_number(fault))
+
         return True
 
     def thaw_all(self) -> None:
@@ -119,8 +121,10 @@ class Supervisor:
             process.thaw()
             if not kill:
                 process.request_stop()
+
         for process in processes:
             process.wait_or_kill(0.0 if kill else STOP_TIMEOUT)
+
         for slot in self.slots:
             slot.process = slot.start_at = slot.thaw_at = slot.fault = None
 
@@ -135,7 +139,8 @@ class Supervisor:
         process = slot.process
         if process is None:
             if slot.start_at is not None and now >= slot.start_at:
-                task, log = self._make_task(slot.role, slot.index, slot.starts), f"{slot.name}.log"
+                task = self._make_task(slot.role, slot.index, slot.starts)
+                log = f"{slot.name}.log"
                 slot.process = self._launcher.start(slot.role, task, log=self._folder / log, report_points=False)
                 slot.starts += 1
         elif process.exit is not None:
@@ -156,6 +161,7 @@ class Supervisor:
             # This second freeze is not part of the schedule, so end it immediately.
             process.thaw()
             return
+
         self._record(TimelineEntry(time.time(), "freeze", slot.name, _fault_location(slot), fault.seconds))
         slot.fault, slot.thaw_at = None, now + fault.seconds
 

@@ -196,7 +196,8 @@ def _check_repeats(rows: ServerRows, disruptions: Sequence[Disruption], *, order
     previous: dict[str, Call] = {}
     newest: dict[str | None, str] = {}  # by key, the event whose first call was last
     for call in rows.calls:
-        event_id, key = call.event_id, rows.business.get(call.event_id)
+        event_id = call.event_id
+        key = rows.business.get(call.event_id)
         if event_id not in previous:
             newest[key] = event_id
         elif not any(disruption.affects(call) for disruption in disruptions):
@@ -204,6 +205,7 @@ def _check_repeats(rows: ServerRows, disruptions: Sequence[Disruption], *, order
                 yield Finding("applied twice", event_id, f"{call.process} repeated the handler without a fault.")
             elif ordered and newest[key] != event_id:
                 yield Finding("order", event_id, f"The handler was repeated after the later event {newest[key]}.")
+
         previous[event_id] = call
 
 
@@ -213,8 +215,10 @@ def _check_tables(rows: ServerRows) -> Iterator[Finding]:
     yield from _find_unpaired(set(rows.applied), set(rows.inbox), "an effect", "an inbox record")
     for event_id, state in rows.pending.items():
         yield Finding("unfinished", event_id, f"The event is still {state} in the outbox at the end of the test.")
+
     for event_id, state in rows.parked.items():
         yield Finding("unfinished", event_id, f"The event is still parked as {state} at the end of the test.")
+
     receipts = Counter(rows.sent)
     for event_id in rows.outbox:
         if event_id not in rows.pending and receipts[event_id] != 1:
@@ -234,6 +238,7 @@ def _check_applied_order(rows: ServerRows) -> Iterator[Finding]:
     for event_id in dict.fromkeys(rows.applied):
         if event_id not in rows.business or event_id not in rows.outbox:
             continue  # reported by the other checks
+
         key = rows.business[event_id]
         if key in latest and rows.outbox[event_id] < rows.outbox[latest[key]]:
             yield Finding("order", event_id, f"This event of {key} was applied after the later event {latest[key]}.")
@@ -248,6 +253,7 @@ def _check_order(records: Sequence[KeyRecord]) -> Iterator[Finding]:
     for record in records:
         if record.event_id in seen:
             continue
+
         seen.add(record.event_id)
         if record.number < highest[record.key]:
             yield Finding(
@@ -255,4 +261,5 @@ def _check_order(records: Sequence[KeyRecord]) -> Iterator[Finding]:
                 record.event_id,
                 f"Event {record.number} of {record.key} is at {record.position}, after event {highest[record.key]}.",
             )
+
         highest[record.key] = max(highest[record.key], record.number)

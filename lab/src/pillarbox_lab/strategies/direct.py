@@ -85,6 +85,7 @@ def _send_in_kafka_transaction(app: Application, alarm: Alarm) -> None:
     except BaseException:
         kafka.abort()
         raise
+
     reach("s4.database-committed")
     kafka.commit()
     reach("s4.committed")

@@ -168,11 +168,14 @@ class BrokerDatabase:
         try:
             if self._open_pool is None:
                 return self._transactions.write(work) if transaction else self._transactions.read(work)
+
             with self._pool_lock:
                 pool = self._pool = self._pool or self._stack.enter_context(self._open_pool())
+
             result = pool.run(partial(self._run_on_pool, pool, work), transaction=transaction, periodic=periodic)
             if isinstance(result, _Failover):
                 raise BrokerUnavailableError("A connection to the database was lost, or the server has changed.")
+
             return result
         except BrokerError:  # AccessDeniedError is both a database error and a broker error.
             raise

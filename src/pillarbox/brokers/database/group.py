@@ -155,10 +155,12 @@ class GroupMember:
             self.renew()
         if not self.has_joined:
             self._join()
+
         members = self._read_members()
         if self.id not in members:
             self._report_lost_partitions()
             return
+
         self.peers = set(members)
         wanted = {
             self._partition_ids[topic, number]: (topic, number)
@@ -172,6 +174,7 @@ class GroupMember:
             except BrokerError:
                 self.reset()  # Otherwise this member could own a partition that it neither reads nor releases.
                 raise
+
         if self.has_joined and wanted.keys() == self.assignments.keys():
             self._heartbeat_due_at = inf
 
@@ -208,6 +211,7 @@ class GroupMember:
                 f" WHERE o.consumer = ? AND o.owner = ? AND {self._database.dialect.id_in(others, 'o.partition_id')}"
             )
             parameters += self.consumer, self.id
+
         rows = self._database.query(" UNION ALL ".join(selects), *parameters)
         offsets = {(partition_id, committed, end) for committed, end, partition_id, *_ in rows}
         is_consistent = len(offsets) == len(parts) + len(others)
@@ -215,12 +219,15 @@ class GroupMember:
             assignment = self.assignments[partition_id]
             assignment.end_offset = end
             is_consistent &= committed == assignment.committed and assignment.next_offset <= end
+
         if not is_consistent:
             # A stored offset can be beyond the end if the tables were not backed up at the same instant.
             if beyond_end := [partition_id for partition_id, committed, end in offsets if committed > end]:
                 first_offset = "SELECT first_offset FROM pillarbox_broker_partition p WHERE p.id = partition_id"
                 self._update_own(f"next_offset = ({first_offset})", beyond_end)
+
             self._report_lost_partitions()
+
         return [row[2:] for row in rows if row[3] is not None and row[3] < row[1]]
 
     def commit(self) -> None:
@@ -253,6 +260,7 @@ class GroupMember:
             except BrokerError as error:
                 if not (tries_left and is_lock_conflict(error)):
                     raise
+
         self.has_joined, self.renewed_at, self._previous_ids = True, now, [self.id]
 
     def _register(self, connection: Connection) -> None:
@@ -264,6 +272,7 @@ class GroupMember:
         for member_id in self._previous_ids:
             sql = "DELETE FROM pillarbox_broker_member WHERE consumer = ? AND member_id = ?"
             execute(connection, sql, self.consumer, member_id)
+
         sql = (
             "INSERT INTO pillarbox_broker_member (consumer, member_id, topics, lease_ms, renewed_at)"
             f" VALUES (?, ?, ?, ?, {self._database.dialect.now})"
@@ -271,6 +280,7 @@ class GroupMember:
         execute(connection, sql, self.consumer, self.id, json.dumps(self.topics), round(self.lease * 1000))
         if self._database.dialect is POSTGRES:
             query(connection, f"SELECT {notify_sql('ARRAY[CAST(? AS text)]')}", NEW_MEMBER)
+
         self._previous_ids = [*self._previous_ids[-1:], self.id]  # This commit may succeed without a response.
 
     def _subscribe(self, connection: Connection, topic: str) -> Sequence[tuple[int, int]]:
@@ -282,6 +292,7 @@ class GroupMember:
         )
         if len(rows := query(connection, sql, self.consumer, topic)) == PARTITIONS:
             return rows
+
         # The locks keep a pruner from deleting messages until it can see this consumer's offsets.
         rows = [(number, id_) for number, id_, _ in lock_partitions(connection, topic, range(PARTITIONS))]
         in_topic = dialect.id_in(id_ for _, id_ in rows)
@@ -297,6 +308,7 @@ class GroupMember:
                 connection, f"SELECT SUM(first_offset) FROM pillarbox_broker_partition WHERE {in_topic}"
             )
             warn_about_deleted_history(self.consumer, topic, int(pruned))
+
         return rows
 
     # Rebalancing
@@ -314,18 +326,22 @@ class GroupMember:
                 self._database.execute(sql, self.consumer, member_id)
             else:
                 members[member_id] = json.loads(topics)
+
         return members
 
     def _release_unwanted(self, wanted: Collection[int]) -> None:
         """Stop reading the other members' partitions. Release each when its messages are finished, or after a lease."""
-        now, released = time.monotonic(), []
+        now = time.monotonic()
+        released = []
         for assignment in self.assignments.values():
             if assignment.id in wanted:
                 assignment.release_by = None
                 continue
+
             assignment.release_by = assignment.release_by or now + self.lease
             if not assignment.in_flight or now >= assignment.release_by:
                 released.append(assignment.id)
+
         if released and self._update_own("owner = ''", released):
             for partition_id in released:
                 del self.assignments[partition_id]
@@ -338,12 +354,14 @@ class GroupMember:
         for (owner,) in self._database.query(sql, self.consumer):
             sql = f"UPDATE pillarbox_broker_offset SET owner = ? {where} AND owner = ?"
             self._database.execute(sql, self.id, self.consumer, owner)
+
         sql = f"SELECT partition_id, next_offset, owner FROM pillarbox_broker_offset {where}"
         rows = self._database.query(sql, self.consumer)
         for partition_id, offset, owner in rows:
             if owner == self.id:
                 self.assignments[partition_id] = Assignment(partition_id, *partitions[partition_id], offset, offset)
                 self._changed.add(partition_id)
+
         if len(rows) < len(partitions):  # The consumer was retired just as this member joined.
             self._report_lost_partitions()
 
@@ -357,6 +375,7 @@ class GroupMember:
         )
         if self._database.execute(sql, self.consumer, self.id) == len(committed):
             return True
+
         self._report_lost_partitions()
         return False
 

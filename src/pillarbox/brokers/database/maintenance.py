@@ -78,6 +78,7 @@ def _delete_messages(connection: Connection, partition_id: int, first: int, end:
     ((current_first, needed),) = query(connection, sql, partition_id)
     if end > needed or not first <= current_first < end:
         return 0
+
     execute(connection, "UPDATE pillarbox_broker_partition SET first_offset = ? WHERE id = ?", end, partition_id)
     sql = "DELETE FROM pillarbox_broker_message WHERE partition_id = ? AND message_offset >= ? AND message_offset < ?"
     return int(execute(connection, sql, partition_id, first, end).rowcount)
@@ -108,6 +109,7 @@ def retire(location: Location, name: str, keep: Collection[str] = ()) -> list[st
         in_topic = "partition_id IN (SELECT id FROM pillarbox_broker_partition WHERE topic = ?)"
         for topic in stopped:
             execute(connection, f"DELETE FROM pillarbox_broker_offset WHERE consumer = ? AND {in_topic}", name, topic)
+
         # A frozen process must join again when it continues, because its offsets are gone.
         execute(connection, f"DELETE FROM pillarbox_broker_member WHERE consumer = ? AND {is_expired}", name)
         return stopped
@@ -136,7 +138,9 @@ def erase(location: Location, aggregate_type: str, aggregate_id: str, *, dry_run
                     headers = json.loads(text)
                     if (headers.get(AGGREGATE_TYPE), headers.get(AGGREGATE_ID)) != (aggregate_type, aggregate_id):
                         continue
+
                     event_ids.add(event_id := headers.get(ID, ""))
                     if not dry_run:
                         database.execute(update, json.dumps({ID: event_id}), b"", id_, offset)
+
     return event_ids

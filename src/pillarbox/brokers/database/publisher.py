@@ -84,6 +84,7 @@ class DatabasePublisher(Publisher):
             # Only the server knows the schema, because the role or the database can set the search_path too.
             ((schema,),) = query(connection, _SELECT_SCHEMA)
             self._identity = _identify(self._database, schema)
+
         if self._database.dialect is MYSQL:
             # The server drops the connection after a larger statement, which would look like an outage that never ends.
             # Escaping can double the size of a payload.
@@ -105,7 +106,10 @@ class DatabasePublisher(Publisher):
                 self.open()
         except BrokerError as error:
             return [to_unavailable(error)] * len(messages)
-        batch, blocked_keys, records = MessageBatch(messages, unordered), BlockedKeys(), list[NewRecord]()
+
+        batch = MessageBatch(messages, unordered)
+        blocked_keys = BlockedKeys()
+        records = list[NewRecord]()
         for index, message in enumerate(messages):
             outcome: Outcome | None = self._find_rejection(message)
             if outcome is not None or blocked_keys:
@@ -113,13 +117,16 @@ class DatabasePublisher(Publisher):
                 outcome = batch.outcomes[index] = blocked_keys.get(key) or outcome
                 if outcome is not None:
                     blocked_keys.block(key, message)
+
             if outcome is None:
                 records.append(NewRecord(message.destination, message.key, dict(to_headers(message)), message.payload))
+
         appended = iter(self._append(records) if records else ())
         return [next(appended) if outcome is None else outcome for outcome in batch.outcomes]
 
     def _append(self, records: Sequence[NewRecord], *, may_repeat: bool = True) -> Sequence[Outcome]:
-        started_at, was_sent = time.monotonic(), False
+        started_at = time.monotonic()
+        was_sent = False
 
         def append_at_once(connection: Connection) -> list[tuple[int, int]]:
             nonlocal was_sent
@@ -131,7 +138,8 @@ class DatabasePublisher(Publisher):
         def append_in_transaction(connection: Connection) -> list[tuple[int, int]]:
             nonlocal was_sent
             was_sent = self._database.dialect.has_server  # With `Unknown`, the relay checks if a record is the cause.
-            positions, was_sent = append(connection, records), True
+            positions = append(connection, records)
+            was_sent = True
             return positions
 
         is_small = sum(len(record.body) for record in records) <= _MAX_SINGLE_STATEMENT_BYTES
@@ -145,13 +153,17 @@ class DatabasePublisher(Publisher):
                 # A deadlock or a stale connection is not an outage. If only the response was lost, this adds
                 # duplicates, as the relay's own retry would.
                 outcomes = self._append(records, may_repeat=False)
+
             if isinstance(outcomes[0], Unavailable):
                 self._is_checked = False  # The server may restart with other settings.
                 if was_sent and not is_lock_conflict(error):
                     return [Unknown(error.message, cause=cause_of(error))] * len(records)
+
             return outcomes
+
         if self._restores:
             self._restores.record_published(published_before + len(records))
+
         return [Confirmed(*position) for position in positions]
 
     def _find_rejection(self, message: Message) -> Rejected | None:
@@ -159,6 +171,7 @@ class DatabasePublisher(Publisher):
             return Rejected(
                 f"a topic's name must have 1 to {_MAX_TOPIC_LENGTH} characters and no NUL", scope="event", certain=True
             )
+
         # With escaping, a character of the headers takes up to 14 bytes, and a byte of the payload up to 2.
         if (size := len(message.payload) + 7 * len(message.headers or "")) > self._max_bytes:
             reason = f"too large for the database broker: {size:,} bytes, the limit is {self._max_bytes:,}"
@@ -166,19 +179,24 @@ class DatabasePublisher(Publisher):
             return Rejected(
                 reason + ("; increase max_allowed_packet" if is_server_limit else ""), scope="event", certain=True
             )
+
         return None
 
 
 def _identify(database: BrokerDatabase, schema: str = "") -> BrokerIdentity:
     if not database.is_separate:  # It has no address, because it moves with the outbox.
         return BrokerIdentity(SCHEME, namespace="the outbox's database")
-    url, prefix = database.engine.url, naming_of(database.engine).prefix
+
+    url = database.engine.url
+    prefix = naming_of(database.engine).prefix
     if not database.dialect.has_server:  # The same path on another host is a different file.
-        address, name = f"{socket.gethostname()}:{Path(url.database or '').resolve()}", "SQLite"
+        address = f"{socket.gethostname()}:{Path(url.database or '').resolve()}"
+        name = "SQLite"
     else:
         options = url.query  # Drivers also accept the address as options, which a Unix socket requires.
         host = options.get("unix_socket") or options.get("host") or url.host or "localhost"
         address = f"{host}:{options.get('port') or url.port or 'default'}".lower()
         name = str(options.get("dbname") or url.database)
+
     details = (name, prefix and f"table prefix {prefix}", schema and f"schema {schema}")
     return BrokerIdentity(SCHEME, (address,), namespace=", ".join(filter(None, details)))

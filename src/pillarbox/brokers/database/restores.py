@@ -43,12 +43,14 @@ class RestoreDetector:
             row = self.outbox.read(lambda connection: read_state(connection, "broker_database", "broker_messages"))
             name, count = row or (None, 0)
             expected = count if name == self.broker_name else 0
+
         published = int(self._broker.query("SELECT SUM(next_offset) FROM pillarbox_broker_partition")[0][0] or 0)
         if published < expected:
             lost = counted(expected - published, "message")
             change = f"found that {self.broker_name} has lost at least {lost}"
             self.outbox.write(partial(self._store, count=published, change=change))
             _log.warning("the relay %s; see `pillarbox runbook broker-changed`", change)
+
         self._expected = published
         return published
 

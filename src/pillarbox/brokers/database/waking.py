@@ -77,6 +77,7 @@ class GroupMonitor:
         """Run the check or a poll, unless another thread is doing so. Raise a BrokerError."""
         if time.monotonic() < self.due_at or not self._running.acquire(blocking=False):
             return
+
         members = [member for member in self._members.copy() if member.has_joined]
         try:
             now = self._polled_at = time.monotonic()
@@ -92,6 +93,7 @@ class GroupMonitor:
             self._subscription.listener.reconnect()
             for member in members:  # Each member finds out for itself whether it is affected.
                 member.request_heartbeat()
+
             raise
         finally:
             self._running.release()
@@ -117,7 +119,8 @@ class GroupMonitor:
             member.mark_changed(partition_ids)
 
     def _check(self, database: BrokerDatabase, members: Sequence[GroupMember], *, renews: bool) -> None:
-        by_id, now = {member.id: member for member in members}, time.monotonic()
+        by_id = {member.id: member for member in members}
+        now = time.monotonic()
         consumers, (select_ends, topics) = sorted({member.consumer for member in members}), _select_ends(members)
         is_overdue = lease_expired_sql(database.dialect, with_grace_period=False)
         sql = (
@@ -142,20 +145,24 @@ class GroupMonitor:
             if database.dialect is POSTGRES:
                 select_renewed = "SELECT 'renewed', '', member_id, 0, 0 FROM renewed"
                 sql = f"WITH renewed AS ({renew} RETURNING member_id) {sql} UNION ALL {select_renewed}"
-                parameters, renewed_kind = [*consumers, *polls, *parameters], "renewed"
+                parameters = [*consumers, *polls, *parameters]
+                renewed_kind = "renewed"
             else:
                 database.execute(renew, *consumers, *polls, periodic=True)
                 renewed_kind = "member"  # A row that exists after the update was updated, because no ID is reused.
 
         rows = database.query(sql, *parameters, periodic=True)
-        groups, offsets = defaultdict[str, dict[str, bool]](dict), dict[str, tuple[int, int]]()
+        groups = defaultdict[str, dict[str, bool]](dict)
+        offsets = dict[str, tuple[int, int]]()
         for kind, consumer, member_id, first, second in rows:
             if kind == renewed_kind and member_id in polls:
                 by_id[member_id].record_renewal(member_id, min(now, polls[member_id]))
+
             if kind == "member":
                 groups[consumer][member_id] = bool(first)
             elif kind == "offsets":
                 offsets[member_id] = int(first), int(second)
+
         self._is_alone = all(len(group) == 1 for group in groups.values())
         _compare_ends(members, rows)
         for member_id, member in by_id.items():

@@ -127,17 +127,21 @@ def classify_error(code: int, text: str, *, problem: str | None = None, broker_r
         return Rejected(
             f"{text} ({_EXPLANATIONS[code]})" if code in _EXPLANATIONS else text, scope="event", certain=True
         )
+
     if code in _ADVICE:
         return Rejected(f"{text}: {_ADVICE[code]}", scope="destination", certain=True, cause=cause)
     if code in MISSING:
         return Rejected(text, scope="destination", certain=True, cause=cause)
+
     if code in _NOT_WRITTEN:
         return Unavailable(
             text, scope="destination" if code in _PARTITION_ERRORS else "broker", certain=True, cause=cause
         )
+
     reason = _PURGED.get(code, text)
     if problem is not None:
         scope: FailureScope = "destination" if broker_reachable else "broker"
         return Unknown(f"{reason}: {problem}", scope=scope, certain=True, cause=cause)
+
     is_outage = code in _OUTAGE or code == KafkaError._PURGE_QUEUE
     return Unknown(reason, scope="broker" if is_outage else "event", certain=is_outage, cause=cause)

@@ -101,6 +101,7 @@ class GapDetector:
         except KafkaException as error:  # A later check finds the gap.
             _log.info("consumer %s could not look up the oldest records: %s", self._gaps.consumer, error)
             return {}
+
         return {(start.topic, start.partition): start.offset for start in starts if not start.error}
 
     def _check_start(self, partition_id: TopicAndPartition, start: int) -> None:
@@ -114,18 +115,22 @@ class GapDetector:
         topic_id = self._topic_ids.get(topic)
         if topic_id is None or topic_id == self._checked_ids.get(topic):
             return
+
         logs = [log for log in self._gaps.read_positions(topic) if log.startswith(_PREFIX)]
         if not any(log.startswith(_name_log(topic_id, "")) for log in logs):
             if logs:
                 self._gaps.report(topic, f"the topic was replaced by a new one with the ID {topic_id}")
+
             self._gaps.advance(topic, {_name_log(topic_id, number): offset for number, offset in positions.items()})
+
         self._checked_ids[topic] = topic_id
 
     def _check_starts(self, topic: str, starts: Mapping[int, int], expected: Mapping[int, int]) -> None:
         suspects = {number: start for number, start in starts.items() if start > max(expected[number], 0)}
         stored = self._gaps.read_positions(topic) if suspects else {}
         topic_id = self._checked_ids.get(topic)
-        ranges, positions = [], {}
+        ranges = []
+        positions = {}
         for number, start in sorted(suspects.items()):
             log = _name_log(topic_id or "", number)
             first = max(expected[number], stored.get(log, 0))  # A partition without a position was added later.
@@ -134,6 +139,7 @@ class GapDetector:
                 remark = "" if expected[number] >= 0 else " (for which the group has no committed offset)"
                 ranges.append(f"{first} to {start - 1} of partition {number}{remark}")
                 positions[log] = start
+
         if ranges:
             self._gaps.report(topic, f"Kafka has deleted the offsets {', '.join(ranges)}")
         if ranges and topic_id:

@@ -43,9 +43,11 @@ def require_coordinator(client: Consumer, url: KafkaUrl, topic: str, timeout: fl
             message = f"Kafka at {url.redacted} did not return the group's offsets: {error.args[0].str()}."
             if error.args[0].code() in DENIED:
                 raise AccessDeniedError(message, fix=DENIED_FIX) from error
+
             if time.monotonic() >= deadline:
                 fix = "Check the topic __consumer_offsets. A single broker needs offsets.topic.replication.factor=1."
                 raise BrokerUnavailableError(message, fix=fix) from error
+
             time.sleep(_RETRY_SECONDS)
         else:
             return

@@ -37,8 +37,10 @@ def commit_end_offsets(create_client: Callable[[Mapping[str, Any]], Consumer], t
             raise KafkaException(KafkaError(KafkaError.LEADER_NOT_AVAILABLE))
         if max(fetch_committed(client, topic, ranges, timeout).values()) >= 0:
             return
+
         ends = [TopicPartition(topic, number, offsets.stop) for number, offsets in ranges.items()]
-        deadline, has_subscribed = time.monotonic() + _JOIN_SECONDS, False
+        deadline = time.monotonic() + _JOIN_SECONDS
+        has_subscribed = False
         client.commit(offsets=ends, asynchronous=True)
         while time.monotonic() < deadline:
             _poll_and_check_join(client)
@@ -48,10 +50,13 @@ def commit_end_offsets(create_client: Callable[[Mapping[str, Any]], Consumer], t
                 return
             if error.code() not in _NOT_A_MEMBER:
                 raise KafkaException(error)
+
             if not has_subscribed:  # The group is reading other topics. Kafka then accepts commits only from members.
                 client.subscribe([topic])
                 has_subscribed = True
+
             client.commit(offsets=ends, asynchronous=True)
+
         raise KafkaException(KafkaError(KafkaError._TIMED_OUT, "the group did not accept the offsets in time"))
 
 

@@ -81,6 +81,7 @@ class PartitionTracker:
             partition = self._reset(partition_id, partition.topic_id)
         if partition.first_offset < 0:
             partition.first_offset = offset
+
         partition.unfinished[offset] = None
         partition.next_offset = offset + 1
         return RecordPosition(partition, offset)
@@ -164,7 +165,8 @@ class OffsetCommits:
     def on_commit(self, error: KafkaError | None, partitions: Iterable[TopicPartition]) -> None:
         """Handle the result of an asynchronous commit. This is the client's ``on_commit`` callback."""
         for partition in partitions:
-            partition_id, commit_error = (partition.topic, partition.partition), partition.error or error
+            partition_id = (partition.topic, partition.partition)
+            commit_error = partition.error or error
             if self._in_flight.get(partition_id) != partition.offset:
                 # The partition was revoked, or this is the result of a final synchronous commit.
                 if commit_error is not None and self._revoked.get(partition_id) == partition.offset:
@@ -188,6 +190,7 @@ class OffsetCommits:
             for offsets in (self._in_flight, self._pending):
                 if partition_id in offsets:
                     self._revoked[partition_id] = offsets.pop(partition_id)
+
         if self._revoked:
             try:
                 client.commit(offsets=self._with_topic_ids(self._revoked), asynchronous=True)
@@ -211,6 +214,7 @@ class OffsetCommits:
             if self._monotonic() >= deadline or not any(error.code() in REBALANCING for error in errors.values()):
                 self._log_errors(errors)
                 return
+
             # A rebalance finishes only if the client polls. The rebalance callbacks remove the partitions that move to
             # another member, so the retry cannot overwrite the new owner's offsets. If the poll returns a message,
             # ignoring it is safe: its offset is not committed, so it is redelivered.

@@ -99,6 +99,7 @@ def read_ranges(
             deadline = time.monotonic() + timeout
         elif remaining and time.monotonic() > deadline:
             raise KafkaException(KafkaError(KafkaError._TIMED_OUT, f"reading the topic {topic!r} timed out"))
+
         if finished := assigned - remaining.keys():
             consumer.incremental_unassign([TopicPartition(topic, number) for number in finished])
 
@@ -106,7 +107,9 @@ def read_ranges(
 def _filter_and_update_remaining(messages: Sequence[Message], remaining: dict[int, range]) -> Iterator[Message]:
     """Yield the messages whose offsets are in ``remaining``. Remove each fully read partition from ``remaining``."""
     for message in messages:
-        partition, offset, error = cast("int", message.partition()), cast("int", message.offset()), message.error()
+        partition = cast("int", message.partition())
+        offset = cast("int", message.offset())
+        error = message.error()
         if error is not None and error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED:
             continue  # the partitions are assigned manually, so reading works without access to the group
         if error is not None and error.code() != KafkaError._PARTITION_EOF:
@@ -165,13 +168,16 @@ class KafkaTopicReader(KafkaReader):
                 for result in consumer.offsets_for_times(timestamps, timeout=self._timeout):
                     if result.error is not None:
                         raise KafkaException(result.error)
+
                     end = offsets[result.partition].stop  # a negative result.offset means that all records are older
                     offsets[result.partition] = range(result.offset if result.offset >= 0 else end, end)
+
             return offsets
 
     def is_compacted(self, topic: str) -> bool:
         with self._connected():
-            admin, resource = self._clients.admin(), ConfigResource(ConfigResource.Type.TOPIC, topic)
+            admin = self._clients.admin()
+            resource = ConfigResource(ConfigResource.Type.TOPIC, topic)
             settings = admin.describe_configs([resource], request_timeout=self._timeout)[resource].result()
             return "compact" in settings["cleanup.policy"].value
 
@@ -182,5 +188,6 @@ class KafkaTopicReader(KafkaReader):
 
 
 def _to_stored_record(message: Message) -> StoredRecord:
-    partition, offset = cast("int", message.partition()), cast("int", message.offset())
+    partition = cast("int", message.partition())
+    offset = cast("int", message.offset())
     return StoredRecord(read_event_id(text_headers(message)), partition, offset, message.timestamp()[1] / 1_000)

@@ -73,10 +73,12 @@ class _GroupReader(KafkaReader):
             names = [*own, *sorted(groups.difference(own))] if wanted else []
             if len(names) > MAX_GROUPS:
                 self._problem = f"only {MAX_GROUPS} of {len(names):,} consumer groups were examined"
+
             subscribed = [*self._read_groups(names[:MAX_GROUPS], partitions, known)]
         except KafkaException as error:
             reason = self._clients.reason(error)
             raise BrokerUnavailableError(f"Kafka at {self._clients.url.redacted}: {reason}.") from error
+
         searched = [] if self._problem else sorted(destinations & wanted)
         self._read_first_records([unread for _, unread in subscribed])
         subscriptions = [
@@ -102,8 +104,10 @@ class _GroupReader(KafkaReader):
         # Without this privilege, Kafka silently omits the groups that the user may not describe.
         if cluster.exception() or AclOperation.DESCRIBE not in (cluster.result().authorized_operations or ()):
             self._problem = "listing all consumer groups needs the DESCRIBE privilege on the cluster"
+
         for error in listing.result().errors:
             self._problem = f"a broker did not list its consumer groups: {error}"
+
         return {
             group.group_id for group in listing.result().valid if not group.group_id.startswith("console-consumer-")
         }
@@ -114,11 +118,14 @@ class _GroupReader(KafkaReader):
         """Yield each subscription with its unread offsets. The partitions that have the most lag come first."""
         if not groups:
             return
-        admin, commits = self._clients.admin(), dict[str, Any]()
+
+        admin = self._clients.admin()
+        commits = dict[str, Any]()
         descriptions = admin.describe_consumer_groups(groups, request_timeout=self._remaining)
         for group in groups:
             request = [ConsumerGroupTopicPartitions(group)]
             commits |= admin.list_consumer_group_offsets(request, request_timeout=self._remaining)
+
         errors = {group: commits[group].exception() or descriptions[group].exception() for group in groups}
         # The end offsets are read after the committed offsets, so that the lag is never negative.
         starts = self._list_offsets(partitions, OffsetSpec.earliest())  # type: ignore[no-untyped-call]
@@ -127,6 +134,7 @@ class _GroupReader(KafkaReader):
             if error := errors[group]:
                 self._problem = f"the consumer group {group!r} cannot be read: {error.args[0].str()}"
                 continue
+
             description = descriptions[group].result()
             members = description.members
             assigned = {item.topic for member in members for item in member.assignment.topic_partitions}
@@ -136,14 +144,17 @@ class _GroupReader(KafkaReader):
             # A group keeps its offsets for days after it has unsubscribed from a topic. Its assignment shows that.
             if not assigned or description.state != ConsumerGroupState.STABLE:
                 topics |= {topic for topic, _ in committed}
+
             is_pillarbox = any(map(is_pillarbox_commit, offsets))  # This also works if it uses another database.
             for topic in sorted(topics & partitions.keys()):
                 unread = {}
                 for number in partitions[topic]:
-                    start, end = starts[topic, number], ends[topic, number]
+                    start = starts[topic, number]
+                    end = ends[topic, number]
                     # Without a committed offset, Pillarbox starts at the beginning. Other clients may start at the end.
                     position = committed.get((topic, number), start if is_pillarbox or (group, topic) in known else end)
                     unread[number] = range(max(start, position), end)
+
                 longest = sorted(filter(unread.get, unread), key=lambda number: -len(unread[number]))
                 firsts = {(topic, number, unread[number].start): unread[number].stop for number in longest}
                 hosts = _list_hosts(members, {topic, *(source for name, source in known if name == group)})
@@ -180,6 +191,7 @@ class _GroupReader(KafkaReader):
                             continue  # the partitions are assigned manually, so the group does not matter
                         if error and error.code() != KafkaError._PARTITION_EOF:
                             raise KafkaException(error)
+
                         if position := batch.pop((message.topic() or "", message.partition() or 0), None):
                             consumer.incremental_unassign([TopicPartition(*position)])
                             if error:

@@ -71,13 +71,16 @@ class TopicReplication(NamedTuple):
                 f"the {MIN_IN_SYNC} of topic {self.topic!r} could not be read. If it is 1, acknowledged events can be"
                 " lost with one disk. Grant this user DESCRIBE_CONFIGS on the topic."
             )
+
         if self.acknowledged_by > 1:
             return None
+
         if self.replication_factor <= 1:
             return (
                 f"topic {self.topic!r} has a single replica (replication factor 1): acknowledged events "
                 "are lost if that replica's disk fails. Raise the replication factor to 3."
             )
+
         return (
             f"one replica of topic {self.topic!r} alone would acknowledge (min.insync.replicas {self.min_in_sync}, "
             f"replication factor {self.replication_factor}): events that were acknowledged while the others were "
@@ -102,6 +105,7 @@ def observe_topics(url: str, topics: Iterable[str], *, timeout: float = 10.0) ->
             futures = {name: _request_config(client.admin(), name, timeout) for name in names}
         except KafkaException as error:
             raise BrokerUnavailableError(f"Kafka does not answer: {client.reason(error)}.") from error
+
         return tuple(
             build_replication(name, existing[name], _read_min_in_sync(future, timeout))
             for name, future in futures.items()
@@ -126,12 +130,15 @@ class ReplicationLogger:
         """Schedule the log entry for a topic, unless it has already been logged."""
         if name in self._seen_topics:
             return
+
         self._seen_topics.add(name)
         with self._lock:
             self._pending.append((name, metadata))
             if self._busy:
                 return
+
             self._busy = True
+
         create_thread(target=self._run, name="pillarbox-kafka-replication", daemon=True).start()
 
     def _run(self) -> None:
@@ -142,6 +149,7 @@ class ReplicationLogger:
                 if not batch:
                     self._busy = False
                     return
+
             futures = [(name, metadata, _request_config(admin, name, _CONFIG_TIMEOUT)) for name, metadata in batch]
             for name, metadata, future in futures:
                 replication = build_replication(name, metadata, _read_min_in_sync(future, _CONFIG_TIMEOUT + 1))
@@ -212,6 +220,7 @@ class TopicCache:
         """Fetch a topic's metadata. Raise KafkaException if no broker responds within ``timeout`` seconds."""
         if self.uncached([name]):  # an operator may have changed the setting, for example to end an outage
             self._min_in_sync.pop(name, None)
+
         cluster = self._client.producer().list_topics(name, timeout=timeout)
         self._client.cluster_id = cluster.cluster_id or self._client.cluster_id
         metadata = cluster.topics[name]
@@ -221,11 +230,13 @@ class TopicCache:
             text, scope = _REJECTIONS[code]
             rejection = Rejected(text.format(name=name), scope=scope, certain=True, cause=CAUSES_BY_CODE.get(code))
             return TopicState(rejection, None, True)
+
         if metadata.partitions:
             self._found_at[name] = time.monotonic()
             self._partition_counts[name] = len(metadata.partitions)
             if self.on_topic_found is not None:
                 self.on_topic_found(name, metadata)
+
         return self._state_from_metadata(name, metadata)
 
     def partition(self, name: str, key: str) -> int | None:
@@ -253,6 +264,7 @@ class TopicCache:
         partitions = metadata.partitions
         if not partitions:
             return TopicState(None, f"topic {name!r} has no partitions yet", True)
+
         leaderless = sum(partition.leader < 0 for partition in partitions.values())
         under_replicated = 0
         # Fetching min.insync.replicas needs an admin client, so do it only if a replica is out of sync.
@@ -263,8 +275,10 @@ class TopicCache:
                 partition.leader >= 0 and len(partition.isrs) < min(required, len(partition.replicas))
                 for partition in partitions.values()
             )
+
         if not leaderless and not under_replicated:
             return TopicState(None, None, False)
+
         text = (
             f"{leaderless} of {len(partitions)} partitions of {name!r} have no leader,"
             f" and {under_replicated} have too few replicas in sync"
@@ -340,8 +354,11 @@ class TopicIdMonitor:
                             " recreated. Stop the consumers before you delete it, or use Kafka 2.8 or later",
                             name,
                         )
+
                     self.ids[name] = topic_id
+
             self._futures = {}
+
         if not self._futures and self._monotonic() >= self._next_check_at:
             self._next_check_at = self._monotonic() + TOPIC_ID_CHECK_SECONDS
             self._futures = self._admin().describe_topics(TopicCollection(self._names), request_timeout=10)

@@ -89,9 +89,11 @@ def parse_kafka_url(url: str, *, timeout: float, config: Mapping[str, Any] = _NO
         raise InvalidUrlError(
             f"{parts.redacted} has a path, but a Kafka URL lists only brokers.", fix=f"Use a URL such as {EXAMPLE}."
         )
+
     for name in (*parts.options, *config):
         if name in _RESERVED_OPTIONS:
             raise InvalidUrlError(f"{parts.redacted} sets {name}: {_RESERVED_OPTIONS[name]}.", fix=f"Remove {name}.")
+
     options = {name: value for name, value in parts.options.items() if name not in (CLOUDEVENTS_OPTION, PASSWORD_FILE)}
     password = load_password(parts)
     source = parts.options.get(CLOUDEVENTS_OPTION)
@@ -101,6 +103,7 @@ def parse_kafka_url(url: str, *, timeout: float, config: Mapping[str, Any] = _NO
             fix=f"Identify the origin of the events, e.g. {CLOUDEVENTS_OPTION}=/shop"
             f" or {CLOUDEVENTS_OPTION}=urn:example:shop.",
         )
+
     defaults: dict[str, Any] = {
         "bootstrap.servers": ",".join(f"{format_host(host)}:{port}" for host, port in parts.hosts),
         "client.id": "pillarbox",
@@ -134,11 +137,13 @@ def parse_kafka_url(url: str, *, timeout: float, config: Mapping[str, Any] = _NO
             "sasl.username": parts.user,
             "sasl.password": password.current() or "",
         }
+
     password_file = password if PASSWORD_FILE in parts.options else None
     settings = {**defaults, **options, **config}
     _refuse_unused_tls_options(settings, parts.redacted)
     if callable(get_token := settings.get("oauth_cb")):
         settings["oauth_cb"] = partial(_request_token, get_token)
+
     return KafkaUrl(settings, parts.redacted, source, password_file)
 
 
@@ -176,6 +181,7 @@ def gapless_config(url: KafkaUrl, batch_size: int) -> dict[str, Any]:
             f"{url.redacted} sets partitioner=random, which spreads a key over partitions and breaks its order.",
             fix="Remove the partitioner option, or choose a partitioner that uses the key.",
         )
+
     return {
         **{name: value for name, value in url.config.items() if name not in _OVERRIDDEN_ALIASES},
         "enable.gapless.guarantee": True,

@@ -82,7 +82,8 @@ class MemoryPublisher(Publisher):
         Returns:
             One outcome per message, in the same order.
         """
-        batch, blocked = MessageBatch(messages, unordered), BlockedKeys()
+        batch = MessageBatch(messages, unordered)
+        blocked = BlockedKeys()
         with self._lock:
             self.calls += 1
             for index, message in enumerate(messages):
@@ -90,6 +91,7 @@ class MemoryPublisher(Publisher):
                 outcome = batch.outcomes[index] = blocked.get(key) or self._publish_one(message)
                 if not isinstance(outcome, Confirmed):
                     blocked.block(key, message)
+
         return batch.results()
 
     def _publish_one(self, message: Message) -> Outcome:
@@ -97,9 +99,11 @@ class MemoryPublisher(Publisher):
             return Unavailable("the memory broker is down")
         if not message.destination:
             return Rejected("the destination's name is empty", scope="event", certain=True)
+
         outcome = self.answer(message) if self.answer else None
         if isinstance(outcome, (Rejected, Unavailable, Withheld)):
             return outcome
+
         self.arrived.append(message)
         offset = self._offsets[message.destination]
         self._offsets[message.destination] += 1

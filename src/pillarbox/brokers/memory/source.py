@@ -141,10 +141,12 @@ class MemorySource:
         for name in self._sources:
             if name not in self._broker._topics:
                 raise SourceMissingError(f"The topic {name!r} does not exist.")
+
             with self._broker.changed:
                 group = self._broker._group(self._consumer, name)
                 if name in self._at_latest and not group.has_started:
                     group.acknowledged.update(range(len(self._broker.records(name))))
+
                 group.has_started = True
 
     def poll(self, timeout: float, limit: int) -> list[IncomingMessage]:
@@ -191,11 +193,13 @@ class MemorySource:
                     return messages
                 if index in group.in_flight or index in group.acknowledged:
                     continue
+
                 redelivered = index in group.ever_delivered
                 incoming = IncomingMessage(name, headers, body, key, (name, index), redelivered, origin=str(index))
                 group.in_flight[index] = self
                 group.ever_delivered.add(index)
                 messages.append(incoming)
+
         return messages
 
     def _check_available(self) -> None:

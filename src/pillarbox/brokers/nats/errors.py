@@ -66,7 +66,8 @@ def forbidden(text: str) -> Rejected:
 
 
 def _classify_error(error: Mapping[str, Any], subject: str) -> Outcome:
-    code, error_code = int(error.get("code") or 0), int(error.get("err_code") or 0)
+    code = int(error.get("code") or 0)
+    error_code = int(error.get("err_code") or 0)
     reason = f"{error.get('description') or 'refused'} ({error_code or code})"
     if error_code in _TOO_LARGE:
         return Rejected(f"too large: {reason}", scope="event", certain=True)
@@ -78,6 +79,7 @@ def _classify_error(error: Mapping[str, Any], subject: str) -> Outcome:
         return Unknown(reason, scope="destination")
     if error_code in _FULL or code >= 500:
         return Unavailable(f"the stream of {subject!r} is not accepting messages: {reason}", scope="destination")
+
     return Rejected(reason)
 
 
@@ -85,21 +87,25 @@ def translate_connect_error(error: BaseException, redacted_url: str) -> Pillarbo
     text = describe_error(error)
     if "authorization" in text.lower() or "authentication" in text.lower():
         return AccessDeniedError(f"NATS at {redacted_url} refused the user and password, or the token: {text}.")
+
     if isinstance(error, nats.errors.SecureConnWantedError):
         return BrokerUnavailableError(
             f"NATS at {redacted_url} offers no TLS, but the URL requires it; no password was sent.",
             fix="Enable TLS on the server, or remove tls, ca, cert and key from the URL.",
         )
+
     if "certificate" in text.lower() or "ssl" in text.lower() or "tls" in text.lower():
         return BrokerUnavailableError(
             f"NATS at {redacted_url}: the TLS handshake failed: {text}.",
             fix=UNTRUSTED_FIX,
         )
+
     if "connections exceeded" in text.lower():
         return BrokerUnavailableError(
             f"NATS at {redacted_url} has reached a connection limit: {text}.",
             fix="Close unused connections, or raise max_connections for the server or the account.",
         )
+
     return BrokerUnavailableError(f"NATS at {redacted_url} does not answer: {text}.")
 
 

@@ -49,10 +49,12 @@ async def read_progress(api: JetStreamApi, durable: Durable) -> Progress | None:
         return None
     if stream.config.retention != RetentionPolicy.LIMITS:
         return None
+
     if info.num_ack_pending:
         finished = info.ack_floor.stream_seq
     else:
         finished = info.delivered.stream_seq if info.num_pending else before.state.last_seq
+
     may_be_new = stream.created is None or stream.created <= info.created
     identity = sha256(f"{durable.stream} {stream.created}".encode()).hexdigest()[:32]
     return Progress(_PREFIX + identity, stream.state.first_seq, finished + 1, may_be_new)
@@ -92,9 +94,11 @@ class GapDetector:
             self._start_log(progress)
         if self._find_first_unknown(unacknowledged) < progress.first_stored:  # Another process may have handled it.
             self._position = max(self._position, self._gaps.read_positions(self._source).get(self._log, 0))
+
         if (first := self._find_first_unknown(unacknowledged)) < progress.first_stored:
             self._gaps.report(self._source, f"NATS has deleted the messages {first} to {progress.first_stored - 1}")
             self._position = progress.first_stored
+
         # If this process crashes, nobody else gets its deleted messages. The position must stay before them.
         self._position = max(self._find_first_unknown(()), min([progress.first_needed, *unacknowledged]))
         self._acknowledged = {sequence for sequence in self._acknowledged if sequence >= self._position}
@@ -122,7 +126,9 @@ class GapDetector:
             is_same_stream = not progress.may_be_new and 0 < earlier <= progress.first_needed
             if earlier and not is_same_stream:
                 self._gaps.report(self._source, "the stream was replaced by a new one")
+
             stored[progress.log] = earlier if is_same_stream else max(progress.first_stored, progress.first_needed)
             self._gaps.advance(self._source, {progress.log: stored[progress.log]})
+
         self._log, self._acknowledged = progress.log, set()
         self._position = self._stored_position = stored[progress.log]

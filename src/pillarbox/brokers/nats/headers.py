@@ -113,10 +113,13 @@ def publish_headers(message: Message, subject: str, url: NatsUrl) -> dict[str, s
     plain = to_headers(message)
     if message.key is not None:
         plain.append((KEY, message.key))
+
     headers = escape_headers(plain)
     if url.deduplicate:
         # Include the subject. Otherwise a stream that receives an event on two subjects drops the second message.
         headers[MSG_ID] = quote(f"{message.event_id}:{subject}", safe=":*>/")
+
     if url.stream is not None:
         headers[EXPECTED_STREAM] = url.stream
+
     return headers

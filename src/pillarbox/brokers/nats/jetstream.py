@@ -71,7 +71,8 @@ class JetStreamApi:
         return await self._call(f"read the stream {stream!r}", request)
 
     async def _call(self, action: str, request: Awaitable[T]) -> T | None:
-        server, violations = f"NATS at {self.url.redacted}", self._connection.violations
+        server = f"NATS at {self.url.redacted}"
+        violations = self._connection.violations
         violation_count = len(violations)
         try:
             return await request
@@ -81,6 +82,7 @@ class JetStreamApi:
             if isinstance(error, APIError) and error.code:  # Without a code, it stands for "no responders".
                 reason = f"{error.description} ({error.err_code or error.code})"
                 raise BrokerUnavailableError(f"{server} refused to {action}: {reason}.") from error
+
             raise BrokerUnavailableError(
                 f"{server} has no JetStream, or JetStream is not responding.",
                 fix="Start the server with JetStream (nats-server -js), and enable it for this account.",
@@ -88,6 +90,7 @@ class JetStreamApi:
         except (*CLIENT_ERRORS, ValueError, TypeError) as error:  # The last two: nats-py cannot parse the response.
             if len(violations) > violation_count:
                 raise AccessDeniedError(f"{server}: {violations[-1]}.") from error
+
             raise BrokerUnavailableError(f"{server} did not {action}: {describe_error(error)}.") from error
 
 
@@ -111,6 +114,7 @@ class BlockingApi:
             if self._connection is None:
                 seconds = self._timeout / (2 * len(self.url.hosts))
                 self._connection = await connect(self.url, f"pillarbox {self._name}", first=0, seconds=seconds)
+
             return await function(JetStreamApi(self._connection, self._timeout / 2), *arguments)
 
         try:

@@ -109,6 +109,7 @@ class PublisherSession:
         self._queue.begin(batch)
         if self._sender is None or self._sender.done():
             self._sender = self._spawn(self._send_all())
+
         self._wake.set()
 
     async def _close(self) -> None:
@@ -146,18 +147,22 @@ class PublisherSession:
         if (subject_error := publish_subject_error(subject)) is not None:
             self._queue.fail(queued, Rejected(subject_error, scope="event", certain=True))
             return
+
         try:
             connection = await self._ensure_connected()
         except PillarboxError as error:
             self._fail_all(to_unavailable(error))  # otherwise every message would try to connect and time out
             return
+
         if queued.batch.outcomes[queued.position] is not None:
             return  # the batch expired while connecting
+
         headers = publish_headers(message, subject, self._url)
         size = encoded_size(headers) + len(message.payload)
         if size > connection.max_payload:
             self._queue.fail(queued, too_large(size, connection.max_payload))
             return
+
         await self._publish(connection, InFlightMessage(queued, subject, size), headers)
 
     async def _publish(self, connection: Connection, sent: InFlightMessage, headers: dict[str, str]) -> None:
@@ -165,7 +170,8 @@ class PublisherSession:
         reply_id = self._last_reply_id
         self._in_flight[reply_id] = sent
         self._in_flight_bytes += sent.size
-        payload, reply = sent.queued.message.payload, f"{self._reply_prefix}{reply_id}"
+        payload = sent.queued.message.payload
+        reply = f"{self._reply_prefix}{reply_id}"
         try:
             await connection.publish(sent.subject, payload, reply=reply, headers=headers)
         except (nats.errors.BadSubjectError, nats.errors.BadHeaderError) as error:
@@ -183,14 +189,17 @@ class PublisherSession:
         sent = self._in_flight.get(reply_id)
         if sent is None:
             return  # a late response for a message that already has an outcome
+
         if response.headers and response.headers.get("Status") == NO_RESPONDERS:
             self._pop_in_flight(reply_id)
             self._diagnose_later(sent)
             return
+
         try:
             ack = json.loads(response.data)
         except ValueError:
             ack = {}
+
         sent.queued.batch.responses += 1
         self._complete(reply_id, classify_ack(ack, sent.subject))
 
@@ -208,6 +217,7 @@ class PublisherSession:
             self._queue.fail(sent.queued, replace(outcome, scope="destination", certain=True))
         else:
             self._queue.fail(sent.queued, outcome)
+
         self._wake.set()
 
     def _pop_in_flight(self, reply_id: int) -> InFlightMessage | None:
@@ -270,6 +280,7 @@ class PublisherSession:
         connection = self._connection
         if connection is None:
             return
+
         try:
             async with asyncio.timeout(self._timeout * 0.2):
                 await connection.flush()
@@ -306,10 +317,12 @@ class PublisherSession:
             connection = self._connection
             if connection is not None and not connection.ended.is_set():
                 return connection
+
             if connection is not None:
                 self._drop_connection(
                     connection, describe_error(connection.failure or OSError("the connection was lost"))
                 )
+
             connection = await connect(
                 self._url,
                 "pillarbox relay",
@@ -331,6 +344,7 @@ class PublisherSession:
     def _drop_connection(self, connection: Connection, reason: str) -> None:
         if connection is not self._connection:
             return
+
         self._connection = None
         self._first_server_index += 1  # another server of the cluster may be available
         connection.abort()

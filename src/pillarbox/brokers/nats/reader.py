@@ -42,6 +42,7 @@ class NatsTopicReader:
 
         if since is None:
             return {0: retained}
+
         return {0: retained[bisect_left(retained, since.timestamp(), key=stored_at) :]}
 
     def is_compacted(self, topic: str) -> bool:
@@ -50,7 +51,9 @@ class NatsTopicReader:
         return config.retention != RetentionPolicy.LIMITS or config.max_msgs_per_subject > 0
 
     def read(self, topic: str, offsets: Mapping[int, range]) -> Iterator[Sequence[StoredRecord]]:
-        stream, remaining, batch = self._stream_info(topic), offsets.get(0, range(0)), []
+        stream = self._stream_info(topic)
+        remaining = offsets.get(0, range(0))
+        batch = []
         while (
             remaining
             and (record := self._first_record_from(stream, topic, remaining.start))
@@ -61,6 +64,7 @@ class NatsTopicReader:
             if len(batch) == _BATCH_SIZE:
                 yield batch
                 batch = []
+
         yield batch
 
     def close(self) -> None:

@@ -77,6 +77,7 @@ class Resequencer:
 
         for incoming in sorted(self._waiting, key=lambda incoming: incoming.position.sequence):
             self._deliver(incoming)
+
         self._waiting.clear()
         self.pull_limit = None
         wake_puller()
@@ -101,17 +102,21 @@ class Resequencer:
                 return
 
             if fewest_missing is None or missing < fewest_missing:
-                fewest_missing, progress_at = missing, now
+                fewest_missing = missing
+                progress_at = now
+
             if now - progress_at > _MAX_ACK_WAITS * durable.ack_wait:
                 raise MissingMessagesError(
                     f"Another client of the durable {durable.name!r} keeps {missing} earlier messages.",
                     fix="Stop that client. If order does not matter, set ConsumerSettings(competing=True).",
                 )
+
             # A pull cannot ask only for redeliveries. To buffer few new messages, pull slowly until redeliveries begin.
             if self._waiting and self._waiting[-1].redelivered:
                 self.pull_limit = min(missing, max(_MIN_REDELIVERY_BATCH, missing // 4))
             elif now >= pull_at:
                 self.pull_limit, pull_at = 1, now + durable.ack_wait / _PULLS_PER_ACK_WAIT
+
             wake_puller()
             await asyncio.sleep(_CHECK_SECONDS)
 
@@ -132,6 +137,7 @@ class Resequencer:
             raise BrokerUnavailableError(f"The consumer {self._durable.name!r} has been deleted or recreated.")
         if info.ack_floor is None or info.delivered is None or info.num_ack_pending is None:
             raise BrokerUnavailableError(f"NATS did not report the position of the consumer {info.name!r}.")
+
         # The server's count may not include a message that arrived or was acknowledged during the request.
         sequences = {
             delivery.sequence

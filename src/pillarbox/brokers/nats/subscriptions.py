@@ -35,9 +35,11 @@ async def _read_report(api: JetStreamApi, names: list[str], consumers: KnownCons
             consumer = unquote(info.name.rsplit("@", 1)[0])  # Pillarbox names its durables "consumer@source".
             routed = [name for name in names if stream in streams[name] and any(may_route(name, s) for s in subjects)]
             if routed or (consumer, subjects[0]) in consumers:
-                members, waiting = _count_members(info), (info.num_pending or 0) + (info.num_ack_pending or 0)
+                members = _count_members(info)
+                waiting = (info.num_pending or 0) + (info.num_ack_pending or 0)
                 age = await _read_oldest_age(api, info, subjects[0]) if waiting else 0.0
                 subscriptions.append(Subscription(consumer, ",".join(subjects), members, waiting, age, routed))
+
     return SubscriptionReport(subscriptions, [name for name in names if streams[name]])
 
 

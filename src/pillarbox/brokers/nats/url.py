@@ -76,14 +76,17 @@ def parse_nats_url(url: str) -> NatsUrl:
         raise InvalidUrlError(
             f"{parts.redacted} has a path.", fix=f"Use a URL such as {EXAMPLE}. To select a stream, add ?stream=NAME."
         )
+
     stream = parts.options.get("stream")
     if stream is not None and (not stream or not _INVALID_NAME_CHARACTERS.isdisjoint(stream)):
         raise InvalidUrlError(
             f"{parts.redacted}: {stream!r} is not a valid stream name.", fix="Use a name that `nats stream ls` lists."
         )
+
     secure = parse_bool_option(parts, "tls", default=any(name in parts.options for name in TLS_OPTIONS))
     if not secure:
         refuse_tls_options(parts, fix="Remove tls=no, or remove the option.")
+
     secret = load_password(parts)
     has_password = secret.current() is not None
     return NatsUrl(
@@ -144,7 +147,8 @@ def subject_matches(pattern: str, subject: str) -> bool:
     >>> subject_matches("orders.*", "orders.created"), subject_matches("orders.>", "orders")
     (True, False)
     """
-    pattern_tokens, subject_tokens = pattern.split("."), subject.split(".")
+    pattern_tokens = pattern.split(".")
+    subject_tokens = subject.split(".")
     for index, token in enumerate(pattern_tokens):
         if token == ">":
             return len(subject_tokens) > index

@@ -28,22 +28,28 @@ def find_abandoned_queues(
         in_use: The queues that a consumer still needs, even if that consumer is not running.
     """
     parsed = parse_rabbitmq_url(url, connect_timeout=_TIMEOUT_SECONDS / 2)
-    api, queues, warnings = ManagementApi(parsed, time.monotonic() + _TIMEOUT_SECONDS), set(known), []
+    api = ManagementApi(parsed, time.monotonic() + _TIMEOUT_SECONDS)
+    queues = set(known)
+    warnings = []
     try:
         queues.update(_list_own_queues(api, consumer))
     except PillarboxError as error:
         warnings.append(f"The consumer may have further queues: {error.message}")
+
     try:
         counts, problem = count_queues(parsed, sorted(queues.difference(in_use)), _TIMEOUT_SECONDS)
         if problem:
             warnings.append(f"Not all queues were checked: {problem}.")
+
         queues = {queue for queue, (consumers, _) in counts.items() if not consumers}
     except PillarboxError as error:
         return [], [f"The consumer's queues could not be listed: {error.message}"]
+
     try:
         warnings += _warn_about_last_queues(ManagementApi(parsed, time.monotonic() + _TIMEOUT_SECONDS), queues)
     except PillarboxError as error:
         warnings.append(f"If you delete an exchange's last queue, its events wait in the outbox: {error.message}")
+
     virtual_host = parsed.nodes.virtual_host
     commands = [join(["rabbitmqctl", "delete_queue", "-p", virtual_host, queue]) for queue in sorted(queues)]
     return commands, warnings
@@ -62,7 +68,8 @@ def _find_exchanges(api: ManagementApi, queue: str) -> set[str]:
 
 def _warn_about_last_queues(api: ManagementApi, queues: Collection[str]) -> Iterator[str]:
     for name in sorted({exchange for queue in queues for exchange in _find_exchanges(api, queue)}):
-        exchange, bindings = api.get("exchanges", name), api.get("exchanges", name, "bindings/source") or ()
+        exchange = api.get("exchanges", name)
+        bindings = api.get("exchanges", name, "bindings/source") or ()
         others = (binding for binding in bindings if binding["destination"] not in queues)
         if exchange and not any(matches_everything(exchange["type"], binding) for binding in others):
             yield (

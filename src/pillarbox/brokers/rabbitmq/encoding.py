@@ -29,6 +29,7 @@ def build_properties(message: Message) -> BasicProperties:
     headers: dict[str, Any] = dict(to_headers(message))
     if message.key is not None:
         headers[KEY] = message.key
+
     correlation_id = headers.get(CORRELATION_ID, "")
     properties = BasicProperties(
         content_type=message.content_type,
@@ -46,6 +47,7 @@ def build_properties(message: Message) -> BasicProperties:
         properties.content_encoding = custom.content_encoding or None
         properties.priority = custom.priority
         properties.reply_to = custom.reply_to or None
+
     return properties
 
 

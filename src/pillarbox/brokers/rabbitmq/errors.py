@@ -78,16 +78,19 @@ def translate_connect_error(error: BaseException, redacted_url: str) -> Pillarbo
             f"RabbitMQ at {redacted_url} has reached a connection limit: {text}.",
             fix="Close unused connections, or raise the limit of the virtual host, the user or the node.",
         )
+
     if isinstance(error, ProbableAuthenticationError):
         return AccessDeniedError(
             f"RabbitMQ at {redacted_url} refused the user name or password: {describe_error(error)}."
         )
+
     if isinstance(error, ProbableAccessDeniedError):
         return AccessDeniedError(
             f"RabbitMQ at {redacted_url} refused access to the virtual host, or the virtual host does not exist: "
             f"{describe_error(error)}.",
             fix="Check the path of the URL and the user's permissions (`rabbitmqctl list_permissions -p VHOST`).",
         )
+
     cause = _root_cause(error)
     if isinstance(cause, ssl.SSLError):
         untrusted = isinstance(cause, ssl.SSLCertVerificationError)
@@ -95,6 +98,7 @@ def translate_connect_error(error: BaseException, redacted_url: str) -> Pillarbo
             f"RabbitMQ at {redacted_url}: the TLS handshake failed: {describe_error(error)}.",
             fix=UNTRUSTED_FIX if untrusted else _HANDSHAKE_FIX,
         )
+
     # pika reads a TLS alert or an HTTP response as the header of a very large frame.
     may_be_wrong_port = isinstance(cause, (StreamLostError, IncompatibleProtocolError, FrameTooLargeError))
     if may_be_wrong_port and not redacted_url.startswith("amqps:"):
@@ -103,6 +107,7 @@ def translate_connect_error(error: BaseException, redacted_url: str) -> Pillarbo
             fix="Use the AMQP port (usually 5672), not the management API's (15672), whose address belongs in"
             " ?management=. If this is a TLS port (usually 5671), use amqps:// instead of amqp://.",
         )
+
     return BrokerUnavailableError(f"RabbitMQ at {redacted_url} does not answer: {describe_error(error)}.")
 
 

@@ -42,12 +42,14 @@ def map_queues(consumer: str, sources: Sequence[str]) -> dict[str, str]:
                 f"The consumer {consumer!r} would read {source!r} from the queue {queue!r}, which is not a valid name.",
                 fix=f"Choose names that give the queue a name of 1 to {_MAX_NAME_BYTES} bytes.",
             )
+
         if sources_by_queue.setdefault(queue, source) != source:
             raise InvalidConsumerError(
                 f"The sources {sources_by_queue[queue]!r} and {source!r} of the consumer {consumer!r} are both the"
                 f" queue {queue!r}.",
                 fix="Remove one of them.",
             )
+
     return sources_by_queue
 
 
@@ -57,6 +59,7 @@ def check_queues(queues: Sequence[ConsumerQueue]) -> None:
     for reader, own_queues in groupby(queues, lambda queue: (queue.consumer, queue.url)):
         for name in map_queues(reader[0], [queue.source for queue in own_queues]):
             readers[name].append(reader)
+
     for name, group in readers.items():
         for (first, first_url), (second, second_url) in combinations(group, 2):
             if first != second and _virtual_hosts_of(first_url) & _virtual_hosts_of(second_url):

@@ -68,12 +68,15 @@ def decode_next_frame(buffer: bytearray, max_header_size: int) -> tuple[int, Any
     except Exception as error:
         if buffer[0] != spec.FRAME_HEADER or isinstance(error, FrameTooLargeError):
             raise
+
         channel, size, body_size = _HEADER_FRAME.unpack_from(buffer)
         end = spec.FRAME_HEADER_SIZE + size
         if buffer[end] != spec.FRAME_END:  # The connection is damaged, not the message.
             raise
+
         headers = {DECODE_ERROR: repr(error), RAW_PROPERTIES: b64encode(buffer[_HEADER_FRAME.size : end]).decode()}
         return end + spec.FRAME_END_SIZE, frame.Header(channel, body_size, BasicProperties(headers=headers))
+
     return size, decoded
 
 
@@ -103,9 +106,11 @@ class SocketReader:
 
         A little data is still read, because pika closes a connection that is silent for its heartbeat plus 5 seconds.
         """
-        connection, loop = self.connection, asyncio.get_running_loop()
+        connection = self.connection
+        loop = asyncio.get_running_loop()
         if not connection.is_open:
             return
+
         keepalive_seconds = min(connection.params.heartbeat + 3, _MAX_KEEPALIVE_SECONDS)
         loop.remove_reader(self.fileno)
         self.transport._on_socket_readable = lambda: None  # With TLS, each read schedules this for the next read.
@@ -114,7 +119,9 @@ class SocketReader:
             if time.monotonic() - last_read_at > keepalive_seconds:
                 self.read()
                 last_read_at = time.monotonic()
+
             await asyncio.sleep(_PAUSE_CHECK_SECONDS)
+
         self.transport._on_socket_readable = self.read
         if not connection.is_closed:
             loop.add_reader(self.fileno, self.read)

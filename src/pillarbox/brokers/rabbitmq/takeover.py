@@ -39,17 +39,20 @@ class Takeover:
         if counts.consumer_count != self._consumers:
             self._consumers = counts.consumer_count
             self.restart_wait()
+
         if self._consumers:
             self.blocked_reason = (
                 f"waiting until another client stops reading the queue {self._queue!r}; give each consumer its own"
                 " queue, or set ConsumerSettings(competing=True) if order does not matter"
             )
+
         if self._kind == "replicated":
             return await self._is_replicated_queue_unused(connection, counts.message_count)
         if self._consumers:
             return False
         if self._kind == "classic" and self.blocked_reason:
             return await self._has_other_client_finished(connection)
+
         return True
 
     def restart_wait(self) -> None:
@@ -82,6 +85,7 @@ class Takeover:
             self._unacknowledged = statistics.get("messages_unacknowledged", self._unacknowledged)
             if not self._unacknowledged:
                 return True
+
         if self._unacknowledged:
             self.blocked_reason = (
                 f"another client still has {counted(self._unacknowledged, 'unacknowledged message')} of the queue"
@@ -89,6 +93,7 @@ class Takeover:
             )
         else:
             self.blocked_reason = f"waiting for the previous client of {self._queue!r} to return its messages"
+
         return False
 
     def _is_check_due(self) -> bool:

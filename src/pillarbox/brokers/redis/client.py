@@ -42,6 +42,7 @@ class RedisUrl:
                 f"The {parts.scheme}: URL has several hosts, but Redis Cluster and Sentinel are not supported.",
                 fix="Use one address that always leads to the primary.",
             )
+
         self.database = _parse_number(parts.path or "0", "database")
         replicas = parts.options.get("replicas")
         self.replicas = None if replicas is None else _parse_number(replicas, "replicas option")
@@ -68,6 +69,7 @@ class RedisUrl:
         }
         if self.parts.scheme != "rediss":
             return redis.Connection(**arguments)  # type: ignore[no-untyped-call]
+
         verify = urls.parse_bool_option(self.parts, "verify", default=True)
         return redis.SSLConnection(
             ssl_ca_certs=options.get("ca"),
@@ -159,29 +161,36 @@ class RedisClient:
         if is_access_denied(error):
             fix = "Check the URL's user and password. docs/guides/redis.md lists the ACL rules that Pillarbox needs."
             return AccessDeniedError(f"{self.name} denied access: {text}.", fix=fix)
+
         if isinstance(error, redis.exceptions.OutOfMemoryError):
             fix = (
                 "Consumers delete an entry once every group has acknowledged it and `keep` seconds have passed. Start"
                 " the stopped consumers, delete unused groups with XGROUP DESTROY, lower `keep`, or raise maxmemory."
             )
             return BrokerUnavailableError(f"{self.name} is out of memory: {text}.", fix=fix)
+
         if isinstance(error, redis.ResponseError):
             fix = "Correct the problem that the server reports. Committed events wait in the outbox."
             return BrokerUnavailableError(f"{self.name} refused a command: {text}.", fix=fix)
+
         if "certificate verify failed" in text:  # redis-py keeps only the text of the TLS error.
             return BrokerUnavailableError(f"{self.name}: the TLS handshake failed: {text}.", fix=urls.UNTRUSTED_FIX)
+
         if "max number of clients" in text:
             fix = "Close unused connections, or raise the server's maxclients."
             return BrokerUnavailableError(f"{self.name} has reached its connection limit: {text}.", fix=fix)
+
         return BrokerUnavailableError(f"{self.name} is unavailable: {text}.")
 
     def _require_supported_server(self, info: Mapping[str, str]) -> None:
-        mode, version = info.get("redis_mode") or info.get("server_mode"), info.get("redis_version", "")
+        mode = info.get("redis_mode") or info.get("server_mode")
+        version = info.get("redis_version", "")
         if mode in ("cluster", "sentinel"):
             raise BrokerMisconfiguredError(
                 f"{self.name} runs in {mode} mode, which Pillarbox does not support.",
                 fix="Use a server without cluster mode, and an address that always leads to its primary.",
             )
+
         if re.match(r"[0-6]\.", version):
             raise BrokerMisconfiguredError(f"{self.name} has version {version}.", fix="Use Redis 7.0 or newer.")
 
@@ -198,10 +207,12 @@ def _exchange(connection: Any, commands: Sequence[Command], deadline: float) -> 
     for _ in commands:
         if not connection.can_read(timeout=max(0.0, deadline - time.monotonic())):
             raise redis.TimeoutError("the server did not reply in time")
+
         try:
             replies.append(connection.read_response())
         except redis.ResponseError as error:
             replies.append(error.with_traceback(None))  # The traceback would keep the commands in memory.
+
     return replies
 
 

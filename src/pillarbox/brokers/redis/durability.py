@@ -91,7 +91,9 @@ def _check_replicas(info: Mapping[str, str], required: int | None) -> Iterator[P
         if connected is not None and connected < required:
             text = f"the server has {counted(connected, 'replica')}, but the URL requires {required}"
             yield Problem(text, "Start the replicas, or lower the URL's replicas option.")
+
         return
+
     if connected is None:
         state = "hides whether it has replicas"
     elif connected:
@@ -102,6 +104,7 @@ def _check_replicas(info: Mapping[str, str], required: int | None) -> Iterator[P
         state = "recently had a replica"
     else:
         return
+
     yield Problem(
         f"the server {state}, so a failover can lose confirmed events",
         f"Add replicas={connected or 1} to the URL, so that each event waits for the replicas that can become the"
@@ -110,7 +113,8 @@ def _check_replicas(info: Mapping[str, str], required: int | None) -> Iterator[P
 
 
 def _check_persistence(settings: ServerSettings) -> Iterator[Problem]:
-    info, config = settings.info, settings.config
+    info = settings.info
+    config = settings.config
     fix = f"{_describe_change(_SYNC_ALWAYS)} {_ACCEPT_LOSS}"
     if "aof_enabled" not in info:
         yield Problem("the server hides whether appendonly is on, so a crash may lose confirmed events", _ACCEPT_LOSS)
@@ -150,6 +154,7 @@ def require_durable(client: RedisClient, replies: list[Any]) -> None:
                 f"{client.name} did not sync its writes to disk in time.",
                 fix="Set appendfsync to always, and check the server's disk.",
             )
+
         if replicas < (client.url.replicas or 0):
             raise BrokerUnavailableError(
                 f"Only {replicas} of {client.url.replicas} replicas of {client.name} confirmed the writes in time.",

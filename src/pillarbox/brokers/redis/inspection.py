@@ -16,7 +16,8 @@ def read_subscriptions(
     url: str, destinations: Destinations, consumers: KnownConsumers, *, timeout: float
 ) -> SubscriptionReport:
     """Implement the ``subscriptions`` component of `pillarbox.brokers.BrokerAdapter`."""
-    deadline, names = time.monotonic() + timeout, {destination.name for destination in destinations}
+    deadline = time.monotonic() + timeout
+    names = {destination.name for destination in destinations}
     keys = sorted(names | {source for _, source in consumers})
     subscriptions = []
     with closing(RedisClient(url, timeout)) as client:
@@ -28,6 +29,7 @@ def read_subscriptions(
                     subscriptions.append(subscription._replace(destinations=[stream]))
                 elif (subscription.consumer, stream) in consumers:
                     subscriptions.append(subscription)
+
     return SubscriptionReport(subscriptions, [stream for stream in streams if stream in names])
 
 

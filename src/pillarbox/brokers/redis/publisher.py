@@ -65,9 +65,11 @@ class RedisPublisher(Publisher):
         check_not_forked(self._pid, "This Redis publisher")
         if not messages:
             return []
+
         deadline = time.monotonic() + self._client.timeout
         if not self._lock.acquire(timeout=self._client.timeout):
             return [Unavailable(f"{self._client.name} has not replied to another thread's batch.")] * len(messages)
+
         try:
             return self._publish(MessageBatch(messages, unordered), self._prepare(deadline), deadline)
         except BrokerError as error:  # Nothing was written.
@@ -86,11 +88,13 @@ class RedisPublisher(Publisher):
 
     def _prepare(self, deadline: float) -> ServerSettings:
         """Check the server before each write, because a restart, a failover or CONFIG SET can change its settings."""
-        client, settings = self._client, None
+        client = self._client
+        settings = None
         if client.connected:
             # The server or a firewall may have closed an idle connection. If so, the next call opens a new one.
             with suppress(BrokerError):
                 settings = durability.read_settings(client, (time.monotonic() + deadline) / 2)
+
         settings = settings or durability.read_settings(client, deadline)
         if problems := list(durability.find_problems(settings, client.url)):
             client.close()  # After a failover, a new connection may reach another server.
@@ -98,15 +102,18 @@ class RedisPublisher(Publisher):
                 f"Pillarbox does not write to {client.name}: {'; '.join(problem.text for problem in problems)}.",
                 fix=" ".join(problem.fix for problem in problems),
             )
+
         # Wait for the earlier writes first. Otherwise, a missing replica or a stalled disk would let each attempt add
         # another unconfirmed copy of the batch, until the server's memory is full.
         if commands := durability.wait_commands(client.url, settings, deadline):
             durability.require_durable(client, client.send(commands, deadline))
+
         return settings
 
     def _publish(self, batch: MessageBatch, settings: ServerSettings, deadline: float) -> list[Outcome]:
         entries: defaultdict[str, list[Fields]] = defaultdict(list)
-        blocked, max_bytes = BlockedKeys(), settings.max_field_bytes
+        blocked = BlockedKeys()
+        max_bytes = settings.max_field_bytes
         for index, message in enumerate(batch.messages):
             if blocked and (withheld := blocked.get(batch.ordering_key(index))):
                 batch.outcomes[index] = withheld
@@ -115,6 +122,7 @@ class RedisPublisher(Publisher):
                 blocked.block(batch.ordering_key(index), message)
             else:
                 entries[message.destination].append(fields)
+
         by_stream = self._write(entries, settings, deadline)
         pairs = zip(batch.messages, batch.outcomes, strict=True)
         return [by_stream[message.destination] if outcome is None else outcome for message, outcome in pairs]
@@ -123,11 +131,15 @@ class RedisPublisher(Publisher):
         self, entries: Mapping[str, Sequence[Fields]], settings: ServerSettings, deadline: float
     ) -> dict[str, Outcome]:
         """Write the entries in one round trip, and return one outcome for each stream."""
-        client, commands, spans = self._client, list[Command](), dict[str, slice]()
+        client = self._client
+        commands = list[Command]()
+        spans = dict[str, slice]()
         for stream, stream_entries in entries.items():
-            start, key = len(commands), stream.encode()
+            start = len(commands)
+            key = stream.encode()
             commands += [(b"MULTI",), *((b"XADD", key, b"*", *fields) for fields in stream_entries), (b"EXEC",)]
             spans[stream] = slice(start, len(commands))
+
         replies: list[Any] = []
         stored: Outcome = Confirmed()
         try:
@@ -135,6 +147,7 @@ class RedisPublisher(Publisher):
             durability.require_durable(client, replies[len(commands) :])
         except BrokerError as error:
             stored = Unknown(str(error), cause=cause_of(error))
+
         return {stream: self._find_failure(stream, replies[span]) or stored for stream, span in spans.items()}
 
     def _find_failure(self, stream: str, replies: Sequence[Any]) -> Rejected | Unavailable | None:
@@ -142,11 +155,13 @@ class RedisPublisher(Publisher):
         error = replies and (find_error(replies) or find_error(replies[-1]))
         if not isinstance(error, redis.RedisError):
             return None
+
         translated = self._client.translate_error(error)
         # Errors that the reply to EXEC lists for single commands concern the key, for example its type.
         if is_access_denied(error) or find_error(replies) is None:
             reason = f"Cannot write to the stream {stream!r}: {translated}"
             return Rejected(reason, scope="destination", certain=True, cause=cause_of(translated))
+
         return Unavailable(str(translated))
 
 

@@ -49,11 +49,13 @@ def parse_aws_url(url: str) -> AwsUrl:
             f"The {parts.scheme}: URL contains credentials.",
             fix="Remove them. boto3 uses an IAM role, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or ?profile=NAME.",
         )
+
     if port or parts.path or len(parts.hosts) > 1 or not re.fullmatch(r"[a-z]{2,4}(-[a-z]+){1,2}-[0-9]+", region):
         raise InvalidUrlError(
             f"{parts.redacted} does not name an AWS region.",
             fix=f"Use a URL such as {example}. For a local server, add the option endpoint=http://localhost:9324.",
         )
+
     # Without an account, credentials of another account would silently use that account's queue of the same name.
     is_local_sqs = parts.scheme == "sqs" and endpoint is not None and not re.search(r"\.(amazon)?aws\b", endpoint)
     if not re.fullmatch(r"[0-9]{12}", account or "") and not (is_local_sqs and account is None):
@@ -61,8 +63,10 @@ def parse_aws_url(url: str) -> AwsUrl:
             f"{parts.redacted} needs an account ID of 12 digits.",
             fix="Add the ID of the AWS account that owns the queues or topics, for example ?account=123456789012.",
         )
+
     if endpoint is not None and not re.fullmatch(r"https?://[\w.:\[\]-]+/?", endpoint):
         raise InvalidUrlError(f"{parts.redacted} has an invalid endpoint.", fix="Use endpoint=https://HOST:PORT.")
+
     return AwsUrl(parts.scheme, region, account, profile, endpoint)
 
 
@@ -96,10 +100,12 @@ class RequestError(Exception):
             # SQS also reports a queue as missing if the caller may not look it up.
             fix = "Create it, or correct its name, the region or the account. If it exists, check the IAM permissions."
             return SourceMissingError(str(self), fix=fix)
+
         if self.cause == "credentials":
             return AccessDeniedError(str(self), fix="Check the AWS credentials with `aws sts get-caller-identity`.")
         if self.cause == "denied":
             return AccessDeniedError(str(self), fix="Grant the IAM permissions that docs/guides/sqs.md lists.")
+
         return BrokerUnavailableError(str(self))
 
 
@@ -156,9 +162,11 @@ class Client:
             cause = _classify_error(error)
             if cause == "credentials":
                 self._client = None  # boto3 reads a credentials file only once, so start again with a new session.
+
             # Only boto3's own retries are turned off. Its note about them would suggest that Pillarbox has given up.
             text = str(error).replace(" (reached max retries: 0)", "") or type(error).__name__
             raise self.error(cause, subject, text.removesuffix(".") + ".") from error
+
         return response
 
     def error(self, cause: Cause, subject: str, text: str) -> RequestError:
@@ -188,6 +196,7 @@ class Client:
             endpoints += [s["Endpoint"] for s in page.get("Subscriptions", ()) if s["SubscriptionArn"][:4] == "arn:"]
             if not page.get("NextToken") or len(endpoints) >= 1_000:
                 return endpoints
+
             parameters["NextToken"] = page["NextToken"]
 
     def close(self) -> None:
@@ -206,6 +215,7 @@ class Client:
                 core.register_component("data_loader", _shared_loader())
                 client = session.client(self._service, endpoint_url=self.url.endpoint, config=self._config)
                 self._client = client
+
             return client
 
 
@@ -231,16 +241,20 @@ def call_all(calls: Sequence[Callable[[], T]], timeout: float) -> list[T | Reque
     """Run calls concurrently, and return their results or errors within ``timeout`` seconds."""
     results: list[T | RequestError] = [RequestError("unknown", f"AWS did not respond in {timeout:g} s.")] * len(calls)
     finished: SimpleQueue[tuple[int, T | RequestError]] = SimpleQueue()
-    deadline, started = time.monotonic() + timeout, 0
+    deadline = time.monotonic() + timeout
+    started = 0
     for count in range(len(calls)):
         while started < min(len(calls), count + _MAX_CONCURRENT_CALLS):
             start_call(calls[started], started, finished)
             started += 1
+
         try:
             index, result = finished.get(timeout=max(0.0, deadline - time.monotonic()))
         except Empty:
             break
+
         results[index] = result
+
     return results
 
 

@@ -82,15 +82,18 @@ def decode(message: Mapping[str, Any]) -> tuple[dict[str, str], bytes]:
             if (envelope := msgspec.json.decode(body, type=_SnsEnvelope)).type == "Notification":
                 headers |= {name: attribute.value for name, attribute in envelope.message_attributes.items()}
                 body = envelope.message.encode()
+
     if (encoding := headers.get(BODY_ENCODING)) in ("base64", "empty"):
         with suppress(ValueError):
             body = b64decode(body, validate=True) if encoding == "base64" else b""
             del headers[BODY_ENCODING]
+
     if PACKED in headers:
         with suppress(ValueError):
             unpacked = unpack_headers(headers[PACKED])
             del headers[PACKED]
             headers = unpacked | headers
+
     return headers, body
 
 

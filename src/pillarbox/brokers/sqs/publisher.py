@@ -109,17 +109,20 @@ class SqsPublisher(Publisher):
                 scope="event",
                 certain=True,
             )
+
         try:
             headers = dict(to_headers(message)) | ({} if message.key is None else {KEY: message.key})
             body, attributes, size = encode(headers, message.payload)
         except ValueError as error:
             return Rejected(f"the event's headers are invalid: {error}", scope="event", certain=True)
+
         if size > self.max_bytes:
             return Rejected(
                 f"the encoded message is too large: {size:,} bytes, of at most {self.max_bytes:,}",
                 scope="event",
                 certain=True,
             )
+
         parameters = {"Id": str(index), self.body_parameter: body, "MessageAttributes": attributes}
         if message.destination.endswith(".fifo"):
             ordering_key = batch.ordering_key(index)
@@ -127,6 +130,7 @@ class SqsPublisher(Publisher):
             # AWS confirms and discards a message whose deduplication ID it has seen in the last five minutes. With the
             # event ID here, a requeued event would be lost. The consumer's inbox removes the duplicates instead.
             parameters["MessageDeduplicationId"] = os.urandom(16).hex()
+
         return _Entry(index, parameters, size)
 
     def _send(self, destination: str, entries: Sequence[_Entry]) -> list[Outcome] | None:
@@ -136,12 +140,15 @@ class SqsPublisher(Publisher):
         except RequestError as error:
             if error.cause == "invalid":  # The destination is invalid, not the messages.
                 error.cause = "missing"
+
             outcome = to_outcome(error)
             return [Unavailable(outcome.reason) if isinstance(outcome, Unknown) else outcome] * len(entries)
+
         try:
             response = self._send_request(destination, address, [entry.parameters for entry in entries])
         except RequestError as error:
             return None if error.cause == "invalid" and len(entries) > 1 else [to_outcome(error)] * len(entries)
+
         outcomes: dict[str, Outcome] = {item["Id"]: Confirmed() for item in response.get("Successful", ())}
         for item in response.get("Failed", ()):
             cause = classify_code(item["Code"])
@@ -152,6 +159,7 @@ class SqsPublisher(Publisher):
                 outcomes[item["Id"]] = Rejected(str(failure))
             else:
                 outcomes[item["Id"]] = Unknown(str(failure), scope="destination")
+
         return [outcomes.get(str(entry.position), _NO_RESPONSE) for entry in entries]
 
     def _locate(self, destination: str) -> str:
@@ -236,8 +244,10 @@ class _BatchSender:
             if self._outage is None and time.monotonic() < started + timeout * STOP_SENDING_FRACTION:
                 while self._ready and len(self._in_flight) < CONCURRENT_REQUESTS:
                     self._start_request()
+
             if not self._in_flight:
                 break
+
             try:
                 position, result = self._responses.get(timeout=max(0.0, started + timeout - time.monotonic()))
             except Empty:
@@ -245,7 +255,9 @@ class _BatchSender:
                 self._batch.fail(unanswered, _NO_RESPONSE)
                 self._outage = Unavailable(_NO_RESPONSE.reason)
                 break
+
             self._record(self._in_flight.pop(position), result)
+
         self._batch.fail_remaining(self._outage or OUT_OF_TIME)
         return self._batch.results()
 
@@ -263,8 +275,10 @@ class _BatchSender:
         size = entries[0].size
         while waiting and len(entries) < MAX_ENTRIES and (size := size + waiting[0].size) <= self._max_bytes:
             entries.append(waiting.popleft())
+
         if waiting:
             self._ready[destination] = waiting  # It is now the last one, so that the destinations take turns.
+
         self._in_flight[entries[0].position] = entries
         start_call(partial(self._send, destination, entries), entries[0].position, self._responses)
 
@@ -274,11 +288,13 @@ class _BatchSender:
             alone = (entry._replace(size=self._max_bytes) for entry in entries)
             self._ready.setdefault(destination, deque()).extendleft(alone)
             return
+
         outcomes = [to_outcome(result)] * len(entries) if isinstance(result, RequestError) else result
         for entry, outcome in zip(entries, outcomes, strict=True):
             if isinstance(outcome, Confirmed):
                 self._enqueue(self._batch.confirm([entry.position], outcome))
                 continue
+
             self._batch.fail([entry.position], outcome)
             if isinstance(outcome, Unavailable | Unknown) and outcome.scope == "broker":
                 self._outage = Unavailable(outcome.reason, cause=outcome.cause)

@@ -101,12 +101,15 @@ def ensure_owner_queue(client: Client, source: str, consumer: str) -> Queue:
     name = owner_queue_name(source)
     if (queue := find_queue(client, name)) is not None:
         return queue
+
     try:
         created = client.request("create_queue", name, QueueName=name, tags={CONSUMER_TAG: consumer})
     except RequestError:  # AWS reports an error if another consumer has just created the queue.
         if (queue := find_queue(client, name)) is None:
             raise
+
         return queue
+
     return Queue(name, created["QueueUrl"], {})
 
 
@@ -181,11 +184,13 @@ class HeldMessages:
         for message in messages:
             group = message.get("Attributes", {}).get("MessageGroupId") or message["MessageId"]
             received.append((Delivery(queue, message["ReceiptHandle"], leases[group]), message))
+
         deliveries = [delivery for delivery, _ in received]
         with self._lock:
             if not self._closed.is_set():
                 self._held |= dict.fromkeys(deliveries)
                 return received
+
         self.release(deliveries)  # A request cannot be canceled, so it may return messages after close().
         return []
 
@@ -229,18 +234,23 @@ class HeldMessages:
             with self._lock:
                 expired = [delivery for delivery in self._held if delivery.lease.deadline <= now]
                 due = [d for d in self._held if now < d.lease.deadline < now + 0.7 * self._visibility_timeout]
+
             if expired:
                 self._forget(expired)
                 _log.warning("the visibility timeout of %d messages has ended; SQS delivers them again", len(expired))
+
             failures = self._change_visibility(due, self._visibility_timeout)
             with self._lock:
                 failures = {delivery: error for delivery, error in failures.items() if delivery in self._held}
+
             for lease in {delivery.lease for delivery in due} - {delivery.lease for delivery in failures}:
                 if lease.is_valid:  # The consumer may have discarded the messages of an expired lease.
                     lease.deadline = now + self._visibility_timeout
+
             if failures:
                 reason = next(iter(failures.values()))
                 _log.warning("cannot extend the visibility timeout of %d messages: %s", len(failures), reason)
+
             self._retry_deletions()
 
     def _retry_deletions(self) -> None:
@@ -276,8 +286,10 @@ class HeldMessages:
         by_queue = defaultdict[str, list[Delivery]](list)
         for delivery in deliveries:
             by_queue[delivery.queue.url].append(delivery)
+
         chunks = [same[n : n + MAX_ENTRIES] for same in by_queue.values() for n in range(0, len(same), MAX_ENTRIES)]
         failures: dict[Delivery, RequestError] = {}
         for chunk, result in zip(chunks, call_all([partial(request, c) for c in chunks], self._timeout), strict=True):
             failures |= dict.fromkeys(chunk, result) if isinstance(result, RequestError) else result
+
         return failures

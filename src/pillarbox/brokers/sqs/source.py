@@ -64,8 +64,10 @@ class SqsSource:
             raise InvalidConsumerError(
                 f"visibility_timeout is {visibility_timeout!r}.", fix="Use a whole number of seconds from 2 to 3,600."
             )
+
         if timeout <= 0:
             raise InvalidConsumerError(f"timeout is {timeout:g} s.", fix="Use a positive number of seconds.")
+
         self._client = Client(parse_aws_url(url), "sqs", timeout + IDLE_LONG_POLL_SECONDS)
         self.traits: dict[str, QueueTraits] = {}
         self._consumer = consumer
@@ -100,6 +102,7 @@ class SqsSource:
             self._refuse_unsafe_queue(source)
             if not self._queues[source].is_fifo:
                 self.traits[source] = QueueTraits(unordered_reason="it is a standard SQS queue, not a FIFO queue")
+
         self._held = HeldMessages(self._client, self._visibility_timeout, self._timeout)
         for source in self._queues:
             name = f"pillarbox-sqs-{source}"
@@ -133,6 +136,7 @@ class SqsSource:
         with self._changed:
             self._closed = True
             self._changed.notify_all()
+
         receivers, self._receivers = self._receivers, []
         if not receivers:
             self._client.close()
@@ -142,6 +146,7 @@ class SqsSource:
             deadline = time.monotonic() + IDLE_LONG_POLL_SECONDS + 0.5
             for thread in receivers:
                 thread.join(max(0.0, deadline - time.monotonic()))
+
             self._client.close()
 
         self._held.close()
@@ -165,6 +170,7 @@ class SqsSource:
                 " or hand its queue over, stop all processes of the previous consumer, and run `aws sqs tag-queue"
                 f" --queue-url {owner_queue.url} --tags {CONSUMER_TAG}={self._consumer}`.",
             )
+
         if problem := self._queues[source].redrive_problem:
             raise DeliveryLimitError(
                 f"The consumer {self._consumer!r} cannot start, because {problem}.",
@@ -179,6 +185,7 @@ class SqsSource:
             try:
                 if failures:
                     self._look_up_queue(source)
+
                 received = self._receive(self._queues[source], after_failure=failures > 0)
                 messages = [_to_incoming(source, delivery, message) for delivery, message in received]
             except Exception as error:  # noqa: BLE001 - if this thread ended, the queue would no longer be read
@@ -187,8 +194,11 @@ class SqsSource:
                 with self._changed:
                     if not self._closed:
                         _log.warning("consumer %s cannot receive: %s", self._consumer, self._outages[source])
+
                     self._changed.wait_for(lambda: self._closed, retry.OUTAGE_RETRY.delay(failures, random.random()))
+
                 continue
+
             failures = 0
             self._outages.pop(source, None)
             with self._changed:
@@ -206,15 +216,18 @@ class SqsSource:
         wait = IDLE_LONG_POLL_SECONDS if is_idle else LONG_POLL_SECONDS
         if received := self._held.receive(queue, 0 if after_failure or blocks_group else wait):
             self._received_at = time.monotonic()
+
         if blocks_group and not received:
             with self._changed:
                 self._changed.wait_for(lambda: self._acknowledged_at != acknowledged_at, _SHORT_POLL_PAUSE_SECONDS)
+
         # If there is a backlog, combine several responses, so that a batch handler gets more than ten events.
         latest = received
         with suppress(RequestError):  # The messages so far must be delivered. The next request reports the outage.
             while len(latest) == MAX_ENTRIES and len(received) < min(self._wanted, _MAX_RECEIVED_TOGETHER):
                 latest = self._held.receive(queue, 0)
                 received = received + latest
+
         return received
 
     def _wait_until_wanted(self) -> bool:
@@ -229,7 +242,8 @@ class SqsSource:
 def _to_incoming(source: str, delivery: Delivery, message: Mapping[str, Any]) -> IncomingMessage:
     headers, body = decode(message)
     attributes = message.get("Attributes", {})
-    key, group = headers.get(KEY), attributes.get("MessageGroupId")
+    key = headers.get(KEY)
+    group = attributes.get("MessageGroupId")
     if key is None and group != group_id(headers.get(ID, "")):
         key = group  # Another producer's message has only its group as the ordering key.
     redelivered = attributes.get("ApproximateReceiveCount", "1") != "1"

@@ -36,12 +36,14 @@ def read_subscriptions(
         sources = {source: client.url.account for _, source in consumers if source not in queues}
         lookups = [partial(find_queue, client, *item) for item in sources.items()]
         results = call_all(lookups, timeout / 2)
+
     queues |= {result.name: result for result in results if isinstance(result, Queue)}
     subscriptions = []
     for name in sorted(queues):
         waiting = queues[name].waiting
         routed = [to for to, route in routes.items() if route and name in (queue.name for queue in route.queues)]
         subscriptions.append(Subscription("", name, None, waiting, None if waiting else 0.0, routed))
+
     searched = [name for name, route in routes.items() if route and not route.others]
     problem = next((str(result) for result in results if isinstance(result, RequestError)), "")
     return SubscriptionReport(subscriptions, searched, problem)
@@ -49,14 +51,18 @@ def read_subscriptions(
 
 def read_routes(url: str, destinations: Destinations, timeout: float) -> dict[str, Route | None]:
     """Return the route of each destination, or None if it does not exist. Raise BrokerUnavailableError on failure."""
-    parsed, names = parse_aws_url(url), sorted({destination.name for destination in destinations})
+    parsed = parse_aws_url(url)
+    names = sorted({destination.name for destination in destinations})
     routes: dict[str, Route | None] = {}
     with closing(Client(parsed, "sqs", timeout)) as sqs, closing(Client(parsed, "sns", timeout)) as sns:
         results = call_all([partial(_read_route, sqs, sns, name) for name in names], timeout)
+
     for name, result in zip(names, results, strict=True):
         if isinstance(result, RequestError) and result.cause != "missing":
             raise result.to_public() from result
+
         routes[name] = None if isinstance(result, RequestError) else result
+
     return routes
 
 

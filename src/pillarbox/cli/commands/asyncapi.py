@@ -29,11 +29,14 @@ def asyncapi(
         raise ObjectImportError(
             "There is no application to describe.", fix="Run `pillarbox --app MODULE:PILLARBOX asyncapi`."
         )
+
     consumers = application.consumers().values()  # In Django, this imports the modules that declare event types.
-    broker, classes = import_broker(application.settings["broker"]), list_declared_classes()
+    broker = import_broker(application.settings["broker"])
+    classes = list_declared_classes()
     document, unrouted = build_document(title, api_version, broker, application.routes, consumers, classes)
     if not context.json:
         print(json.dumps(document, indent=2))
+
     notes = [f"{name!r} has no route, so the document does not say where it is sent." for name in unrouted]
     notes += [
         f"{message['name']!r} has no payload schema, because the application imports no @event_type class for it."

@@ -100,10 +100,12 @@ def doctor(
     }
     if len(outboxes) > 1:
         return combine(results)
+
     (report,) = without_errors(reports).values()
     if not context.json:
         # The prose is already wrapped. Rich must not wrap the suggested commands, so that they can be copied.
         console().print(*_render_report(report, show_all), sep="\n", soft_wrap=True)
+
     return combine(results)._replace(render=None)
 
 
@@ -139,6 +141,7 @@ def _render_report(report: Report, show_all: bool) -> Iterator[Text]:
 
     if show_all:
         yield from _render_scope(report)
+
     # An error that affects several checks is printed only once, after all results.
     errors = {f"[{error.code}] {error.message}": error for error in report.errors}
     for verdict in reversed(Verdict):
@@ -153,12 +156,14 @@ def _render_report(report: Report, show_all: bool) -> Iterator[Text]:
             if evidence and evidence[0].verdict is verdict:
                 yield from _render_result(result, evidence)
                 yield from [] if verdict in _SUCCESS_VERDICTS else [Text()]
+
     for text, error in errors.items():
         affected = [result.name for result in report.results if any(item.text == text for item in result.evidence)]
         yield from _labeled_prose("ERROR", text, "bold red")
         yield from _labeled_prose("not checked", ", ".join(affected))
         yield from _labeled_prose("fix", adapt_commands(error.fix))
         yield Text()
+
     counts = {verdict: len(report.with_verdict(verdict)) for verdict in Verdict}
     totals = [
         Text(f"{count} {_label(verdict)}", _VERDICT_STYLES[verdict] if count else "")
@@ -188,6 +193,7 @@ def _render_result(result: CheckResult, evidence: list[Evidence]) -> Iterator[Te
     for line in _labeled_prose(label, f"{result.name}: {result.title}", _VERDICT_STYLES[verdict]):
         line.stylize("bold", _LABEL_WIDTH)
         yield line
+
     for item in evidence:
         is_problem = item.verdict in _PROBLEM_VERDICTS
         if verdict in _SUCCESS_VERDICTS:
@@ -196,12 +202,14 @@ def _render_result(result: CheckResult, evidence: list[Evidence]) -> Iterator[Te
             yield from _labeled_prose(
                 "found" if is_problem else "ok" if item.verdict in _SUCCESS_VERDICTS else "not checked", item.text
             )
+
         for index, fix in enumerate(item.fix.splitlines()):
             label = "" if index else "fix" if is_problem else "to check"
             if fix[:1].isupper() and fix.endswith("."):  # A sentence. Other fixes are commands or SQL.
                 yield from _labeled_prose(label, adapt_commands(fix))
             else:
                 yield _labeled_line(label, adapt_commands(fix))
+
     if verdict in _PROBLEM_VERDICTS:
         yield from _labeled_prose("why", result.why)
 

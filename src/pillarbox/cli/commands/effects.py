@@ -45,6 +45,7 @@ def list_effects(
         effects = Transactions(engine).read(
             lambda connection: in_doubt(connection, consumer=consumer, older_than=older_than, limit=limit)
         )
+
     columns = ("effect", "consumer", "event", "step", "state", "attempts", "started at", "error")
     rows = [
         (row.id, row.consumer, row.event_id, row.step, row.state, row.attempts, row.started_at, row.error_type)
@@ -63,6 +64,7 @@ def show_effect(context: CommandContext, effect_id: EffectId) -> Result:
 
     with context.open_inbox() as engine:
         details = Transactions(engine).read(lambda connection: read_details(connection, effect_id))
+
     data = details._asdict() | {
         "effect": details.effect._asdict(),
         "resolutions": [resolution._asdict() for resolution in details.resolutions],
@@ -99,6 +101,7 @@ def resolve_effect(
     """
     if (done is not None) + not_done + refused != 1:
         raise typer.BadParameter("specify exactly one of --done JSON, --not-done and --refused")
+
     from pillarbox.db.connections.transactions import Transactions
     from pillarbox.ops.repair.effects import Decision, resolve
 
@@ -107,6 +110,7 @@ def resolve_effect(
         previous = Transactions(engine).write(
             lambda connection: resolve(connection, effect_id, decision, started=force)
         )
+
     data = {
         "resolved": effect_id,
         "previous_state": previous.state,
@@ -126,6 +130,7 @@ def _render_details(record: EffectDetails) -> object:
     )
     if not record.resolutions:
         return fields
+
     rows = [
         (row.resolved_at, row.resolved_by, row.reason, row.previous_state, row.verdict) for row in record.resolutions
     ]

@@ -66,9 +66,11 @@ def redirect(
         if events and not dry_run:
             with open_tables(config) as transactions:
                 events = request.run(transactions)
+
         data = {"events": events, "dry_run": dry_run}
         if not events:
             return Result(data, lambda: f"No unsent event has the destination {old!r}.", ExitCode.FAILED, empty=True)
+
         outcome = "would be redirected; nothing was changed" if dry_run else "redirected"
         note = f"They keep their order, but arrive after the events that {new!r} has already received."
         return Result(data, lambda: f"{counted(events, 'event')} from {old!r} to {new!r} {outcome}.", note=note)
@@ -77,6 +79,7 @@ def redirect(
     if (total := sum(events for _, events in without_errors(plans).values())) and not (dry_run or yes):
         counts = {name: plan if isinstance(plan, PillarboxError) else plan[1] for name, plan in plans.items()}
         confirm_once(context, counts, f"Redirect {counted(total, 'event')} to {new!r}?", "pass --yes to confirm")
+
     return apply_plans(plans, apply)
 
 
@@ -101,7 +104,9 @@ def cancel(
     def cancel_in(config: Config) -> Result:
         with open_tables(config) as transactions:
             result = transactions.write(partial(scheduled.cancel, event_id=event_id, by=by, reason=reason))
-        message, code = _CANCEL_MESSAGES[result].format(event_id=event_id), ExitCode.OK if result else ExitCode.FAILED
+
+        message = _CANCEL_MESSAGES[result].format(event_id=event_id)
+        code = ExitCode.OK if result else ExitCode.FAILED
         return Result({"result": result.value}, lambda: message, code, empty=result is CancelResult.NOT_FOUND)
 
     return run_on_outboxes(context, cancel_in)
@@ -136,7 +141,8 @@ def erase(
     from pillarbox.wiring.brokers import list_database_brokers
     from pillarbox.wiring.databases import open_engine, open_tables
 
-    erasure, configs = Erasure(aggregate_type, aggregate_id, by, reason, cancel_unsent), context.settings_by_outbox()
+    erasure = Erasure(aggregate_type, aggregate_id, by, reason, cancel_unsent)
+    configs = context.settings_by_outbox()
 
     def find(config: Config) -> AggregateEvents:
         with open_tables(config) as transactions:
@@ -151,6 +157,7 @@ def erase(
     for outcome in outcomes.values():
         if isinstance(outcome, PillarboxError):
             raise outcome
+
     aggregates = without_errors(outcomes)
     event_ids = {event_id for aggregate in aggregates.values() for event_id in aggregate.event_ids}
     event_ids |= {event_id for config in configs.values() for event_id in erase_in_broker(config, dry_run=True)}
@@ -164,16 +171,21 @@ def erase(
         for url in inboxes or ():
             require_sqlite_file(url)
             inbox_by_url[url].read(lambda connection: check_schema(connection, "inbox"))
+
         parked = {row for inbox in inbox_by_url.values() for row in erasure.find_parked(inbox, event_ids)}
         event_ids |= {event_id for _, event_id in parked}
         if event_ids and not (dry_run or yes):
             confirm(context, f"Erase {counted(len(event_ids), 'event')} permanently?", "pass --yes to confirm")
+
         for name in () if dry_run else aggregates:
             with open_tables(configs[name]) as transactions:
                 erasure.erase_outbox(transactions, aggregates[name])
+
             erase_in_broker(configs[name], dry_run=False)
+
         deleted = len(parked) if dry_run else sum(erasure.erase_parked(db, event_ids) for db in inbox_by_url.values())
         effects = sum(erasure.erase_inbox(inbox, event_ids, dry_run=dry_run) for inbox in inbox_by_url.values())
+
     unsent = sum((aggregate.unsent for aggregate in aggregates.values()), Counter[str]())
     canceled = unsent.pop("SCHEDULED", 0)
     data = {
@@ -214,6 +226,7 @@ def discard_unfinished(
             work = unfinished.discard_unfinished(transactions, by=by, reason=reason)
         else:
             raise typer.BadParameter(f"the database is {name}; unless it is in production, pass --confirm {name}")
+
     message = (
         f"{'Would discard' if dry_run else 'Discarded'} {counted(work.unsent, 'unsent event')},"
         f" {counted(work.messages, 'broker message')} and {counted(work.parked, 'consumer event')} in {name}."
@@ -230,7 +243,9 @@ def _render_erasure(data: dict[str, Any]) -> list[str]:
         lines.append(f"{counted(data['parked'], 'unfinished event')} of consumers {verb}deleted without being handled.")
     if data["canceled"]:
         lines.append(f"{counted(data['canceled'], 'scheduled event')} {verb}canceled.")
+
     if data["discarded"]:
         discarded = counted(data["discarded"], "unsent event")
         lines.append(f"{discarded} {verb}discarded. An attempt that had already started may have reached the broker.")
+
     return [*lines, *(line.format(destinations=", ".join(data["destinations"]) or "none") for line in _NOT_ERASED)]

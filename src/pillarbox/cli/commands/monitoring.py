@@ -53,7 +53,8 @@ def dashboard(
     def print_login_url(url: str) -> None:
         print(json.dumps({"url": url}) if context.json else f"Open this one-time login URL: {url}", flush=True)
 
-    title, stopping = context.outbox or "Pillarbox", threading.Event()
+    title = context.outbox or "Pillarbox"
+    stopping = threading.Event()
     options = DashboardOptions(title, inbox or (), mask or (), cast("Any", payloads), trace_url)
     user = User(by, "viewer" if read_only else "operator")
     with serving(
@@ -92,6 +93,7 @@ def metrics(
     for outcome in map_concurrently(lambda query: query(), queries).values():
         if isinstance(outcome, PillarboxError):
             raise outcome
+
     exporter = _Exporter({name: BacklogCache(query) for name, query in queries.items()})
     with serve(ListenAddress.parse(http), monitoring_routes(exporter)):
         run_until_signaled(exporter.run, exporter.stopping.set, timeout=5.0)
@@ -121,6 +123,8 @@ class _Exporter:
             }
             for outbox, cause in current_titles.keys() - previous_titles.keys():
                 log.warning("outbox %s: %s: %s", outbox, cause, current_titles[outbox, cause])
+
             for outbox, cause in previous_titles.keys() - current_titles.keys():
                 log.info("outbox %s: %s is resolved", outbox, cause)
+
             previous_titles = current_titles

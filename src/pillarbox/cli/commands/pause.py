@@ -54,10 +54,12 @@ def pause(
         inboxes = _find_inboxes(systems, name)
         for database in inboxes:
             database.transactions.write(partial(pauses.begin, consumer=name, by=by, reason=reason))
+
         _require_all_databases(systems, f"{name!r} is paused in the other databases, but handlers may still run.")
 
         if not context.json:
             print_lines([f"The pause is stored. Waiting up to {timeout:g} s for the processes."], stderr=True)
+
         paused = _wait_for_processes(inboxes, name, timeout)
 
     if paused is None:
@@ -99,6 +101,7 @@ def resume(
 
     if not any(ended):
         return Result({"name": name, "resumed": False}, lambda: f"{name} was not paused.", ExitCode.FAILED)
+
     return Result({"name": name, "resumed": True}, lambda: f"{name} is resumed. Its processes notice within seconds.")
 
 
@@ -115,6 +118,7 @@ def _find_inboxes(systems: Systems, name: str) -> list[InboxAccess]:
         all_names |= names
         if name in names:
             inboxes.append(database)
+
     if inboxes:
         return inboxes
 
@@ -122,6 +126,7 @@ def _find_inboxes(systems: Systems, name: str) -> list[InboxAccess]:
     fix = "If the consumer has its own database, add --inbox URL."
     if all_names:
         fix = f"Choose from {', '.join(sorted(all_names))}. {fix}"
+
     raise ConfigError(f"There is no consumer {name!r}.", fix=fix)
 
 
@@ -157,6 +162,7 @@ def _read_paused(inboxes: Sequence[InboxAccess], name: str) -> PausedConsumer | 
         by_database[database.name] = database.transactions.read(read_pauses)
         for beat in database.transactions.read(partial(heartbeats.read, database=database.name, consumer=name)):
             beats[beat.instance] = beat
+
     return group_pauses(by_database, [*beats.values()]).get(name)
 
 
@@ -179,6 +185,7 @@ def _render_pause(name: str, paused: PausedConsumer) -> Iterator[str]:
         yield from wrap(f"{name} is paused, but handlers may still run. These processes have not confirmed the pause:")
         for beat in paused.unconfirmed:
             yield from wrap(f"{beat.instance} {_describe_unconfirmed(beat)}", "  - ")
+
         yield "Repeat the command to wait again."
     elif paused.processes:
         yield from wrap(f"{name} is paused. Every process has confirmed that its handlers have stopped.")
@@ -190,6 +197,7 @@ def _render_pause(name: str, paused: PausedConsumer) -> Iterator[str]:
     yield from wrap(f"{oldest.by}: {oldest.reason}", "  why     ")
     for limit in COSTLY_LIMITS:
         yield from wrap(adapt_commands(limit), "  limit   ")
+
     yield f"  resume  {adapt_commands(shlex.join(['pillarbox', 'resume', name]))}"
     yield f"  more    {adapt_commands('pillarbox runbook consumer-paused')}"
 

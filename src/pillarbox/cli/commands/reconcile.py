@@ -61,6 +61,7 @@ def reconcile(
     queries = _parse_applied(applied or [])
     if resume and out is None:
         raise typer.BadParameter("requires the --out file of the interrupted run", param_hint="--resume")
+
     from pillarbox.ops.search import reconcile as ops
     from pillarbox.ops.search.wiring import open_systems
 
@@ -77,6 +78,7 @@ def reconcile(
             report = ops.reconcile(
                 systems, group_scope, file, resume=resume, on_progress=lambda rows: update_progress(rows, None)
             )
+
         data = asdict(report) | {"balanced": report.balanced, "complete": report.complete}
         code = exit_code_with_gaps(report.gaps, ok=report.balanced, unverified=report.found_nothing)
         return Result(data, lambda: render_report(report, file), code)

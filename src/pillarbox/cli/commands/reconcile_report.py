@@ -70,29 +70,37 @@ def render_report(report: Report, out: Path | None) -> list[str]:
     ]
     for reason, count in report.benign.items():
         lines += wrap(_BENIGN_REASONS[reason], f"{count:,} ")
+
     for kind, count in report.found.items():
         meaning, next_step = _DISCREPANCIES[kind]
         examples = [example for example in report.examples if example.kind is kind]
         lines += ["", *wrap(f"{kind}: {meaning}", f"{count:,} ")]
         for example in examples:
             lines += wrap(f"{example.where}  {example.evidence}", f"  {example.event_id}  ")
+
         next_step = next_step.format(file=shlex.quote(str(out or "FILE")), event=examples[0].event_id)
         lines += wrap(adapt_commands(next_step), "  next: ")
+
     if report.found:
         lines += ["", f"The full list is in {out}." if out else "Run again with --out FILE to get the full list."]
+
     lines += render_gaps([*report.unchecked, *report.gaps])
     if out and not report.complete:
         lines.append("Add --resume to retry only the systems that were unavailable.")
+
     return lines
 
 
 def _summarize(report: Report) -> str:
     if report.balanced:
         return f"No discrepancy was found. Consumers checked: {', '.join(report.consumers)}."
+
     if report.found_nothing:
         limit = "some events were not checked" if report.consumers else "no consumer was checked"
         return f"Not verified: no discrepancy was found, but {limit}."
+
     discrepancies = counted(sum(report.found.values()), "discrepancy", "discrepancies")
     if report.complete:
         return f"{discrepancies}."
+
     return f"Incomplete: some systems were unavailable. {discrepancies} in the others."

@@ -52,6 +52,7 @@ def relay(
                 timed_out.clear()  # A timeout during pruning is no failure, because the next run continues it.
 
         run_until_signaled(work, relays.stop, config.relay.shutdown_timeout)
+
     report = relays.report(count_remaining=until_empty)
     if timed_out.is_set():
         return Result(report, None, ExitCode.UNAVAILABLE, _explain_not_empty(report))
@@ -59,6 +60,7 @@ def relay(
         relays.record_interval(interval)
     if until_empty and (report["remaining"] or report.get("dead")):
         return Result(report, None, ExitCode.FAILED, _explain_not_empty(report))
+
     return Result(report, None)
 
 

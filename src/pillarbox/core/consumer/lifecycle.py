@@ -155,6 +155,7 @@ class RunningConsumer:
                 template = "consumer %s has ended with an error and no longer applies events: %s"
                 # A PillarboxError explains its cause and its fix, which a traceback would only make harder to find.
                 _log.error(template, self._name, error, exc_info=not isinstance(error, PillarboxError))
+
             self._error = error
 
     def _raise_pending_error(self) -> None:
@@ -179,6 +180,7 @@ def shutdown_on_signals(stop: Callable[[], None], timeout: float) -> Iterator[No
     if threading.current_thread() is not threading.main_thread():
         yield
         return
+
     signals: list[int] = []
     timed_out = Flag()
 
@@ -193,6 +195,7 @@ def shutdown_on_signals(stop: Callable[[], None], timeout: float) -> Iterator[No
         signals.append(number)
         if len(signals) > 1:
             raise ShutdownInterrupted
+
         stop()
         timer.start()
 
@@ -204,6 +207,7 @@ def shutdown_on_signals(stop: Callable[[], None], timeout: float) -> Iterator[No
     except ShutdownInterrupted:
         if len(signals) < 2 or timed_out.is_set():
             raise
+
         _log.error("second signal: exiting immediately; events in flight will be handled again")
         raise SystemExit(128 + signals[1]) from None
     finally:

@@ -49,12 +49,15 @@ class Instruments:
         started_at = time.perf_counter()
         with application_work():
             results = self._apply_in_span(events, apply) if tracing.is_enabled() else apply()
+
         seconds = time.perf_counter() - started_at
         if self.observe_duration is not None:
             self.observe_duration(seconds)
+
         if _log.isEnabledFor(logging.DEBUG) and isinstance(results, dict):
             handled = [events[index] for index, result in results.items() if isinstance(result, Applied | NeedsRecord)]
             self._log_handled(handled, seconds)
+
         return results
 
     def _log_handled(self, events: Sequence[DecodedEvent], seconds: float) -> None:
@@ -75,6 +78,7 @@ class Instruments:
                 if isinstance(result, Failed | PartlyCommitted | DatabaseFailure):
                     # The error message may contain personal data, so record only the exception type.
                     mark_failed(span, type(result.error).__qualname__)
+
             return results
 
 
@@ -117,8 +121,10 @@ def evaluate_health(state: LoopState, now: datetime, *, running: bool, paused: b
         problems = ["the consumer is starting"]
     elif seconds_since_poll > NOT_READY_AFTER_SECONDS:
         problems.append(f"the consumer has not polled for {seconds_since_poll:.0f} s")
+
     if state.seconds_overdue > NOT_READY_AFTER_SECONDS:
         problems.append(f"a handler is still running {state.seconds_overdue:.0f} s after it was interrupted")
+
     live = running and max(seconds_since_poll, state.seconds_overdue) <= NOT_LIVE_AFTER_SECONDS
     lag = max([0.0, *(event_age(incoming, now) for incoming in state.buffered)])
     details = {"paused": paused, "buffered": len(state.buffered), "lag_seconds": lag}

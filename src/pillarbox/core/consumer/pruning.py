@@ -80,13 +80,15 @@ _scan_locks: Final = Registry[_ScanLock]()
 @contextmanager
 def prune_in_background(runtime: ConsumerContext, retention: RetentionConfig) -> Iterator[None]:
     """Prune periodically until the block ends."""
-    stopping, pause = threading.Event(), _INTERVALS_BETWEEN_SCANS * retention.interval
+    stopping = threading.Event()
+    pause = _INTERVALS_BETWEEN_SCANS * retention.interval
 
     def run() -> None:
         stopping.wait(retention.interval)
         while not stopping.is_set():
             if runtime.health().ready:
                 prune_if_due(runtime, retention, stopping, share=_BACKGROUND_SHARE, min_pause=pause)
+
             stopping.wait(pause)
 
     thread = create_thread(target=run, name=f"pillarbox-pruner-{runtime.name}", daemon=True)
@@ -114,15 +116,19 @@ def prune_if_due(
     """
     if not retention.by_consumer:
         return
+
     try:
         database = runtime.database_for_probe()
         with _scan_locks.use(database_key(database), _ScanLock) as lock, lock.hold(stopping) as is_held:
             if not is_held:
                 return
+
             with shared_pool(database) as pool:
                 position = pool.run_periodic(partial(claim_scan, consumer=runtime.name), writes=True)
+
             if position is None:
                 return
+
             engine = create_own_engine(database, pool_size=1, timeouts=Timeouts(lock=1))
             try:
                 _Scan(runtime, retention, engine, stopping, position, share).run(min_pause)
@@ -166,10 +172,13 @@ class _Scan:
             with suppress(DatabaseError):  # The caller logs the first error.
                 self._save_position(pause=0)  # Another process of the consumer may succeed.
                 self._database.write(partial(save_outcome, consumer=self._name, problem=_describe(error)))
+
             raise
+
         if self._stopping.is_set():
             self._save_position(pause=0)
             return
+
         self._position = ""
         self._save_position(max(min_pause, self._scanned // _SCANNED_PER_SECOND))
         self._database.write(partial(save_outcome, consumer=self._name, problem=problem))
@@ -188,6 +197,7 @@ class _Scan:
                 sources.update(beat.report.sources)
             elif beat.age < self._settings.keep:
                 return f"Its process {beat.instance} reads another broker ({beat.report.broker})."
+
         message_age = self._read_oldest_message_age(sorted(sources))
         # A database clock that has jumped forward makes the records look older, but not the broker's messages.
         clock_lead = max(0.0, (self._database.read(clock.read) - datetime.now(UTC)).total_seconds())
@@ -196,6 +206,7 @@ class _Scan:
         action = Action("prune", f"inbox records older than {age(settings.keep)}", self._name, "retention", entry_id)
         if sum(self._run_steps(InboxPruner(self._engine, settings, action=action, after=self._position))):
             return ""
+
         return f"The broker can still deliver messages that are up to {age(message_age)} old."
 
     def _run_steps(self, pruner: InboxPruner) -> Iterator[int]:
@@ -207,17 +218,20 @@ class _Scan:
             yield step.removed
             if step.finished:
                 break
+
             self._position = pruner.position
             self._save_position(CLAIM_SECONDS + step.pause)
             self._stopping.wait(step.pause)
 
     def _read_oldest_message_age(self, sources: list[str]) -> float:
-        runtime, received_ages = self._runtime, dict[str, float]()
+        runtime = self._runtime
+        received_ages = dict[str, float]()
         for message in runtime.loop_state().buffered:
             if message.payload is not None:  # Another producer's message may have only the time at which it was parsed.
                 continue
             if (seconds := event_age(message, datetime.now(UTC))) > received_ages.get(message.source, 0.0):
                 received_ages[message.source] = seconds
+
         at_least = self._settings.keep - self._requeue_window
         return read_oldest_message_age(runtime.broker, self._name, sources, received_ages, at_least)
 

@@ -87,10 +87,12 @@ class QueueSetup:
         with self._lock:
             if self._attempts > attempts:
                 return
+
             reports = declare_queues(self._pending)
             gaps = {consumer.name: consumer.gaps for consumer in self._pending}
             for report in reports:
                 log_change(report, gaps[report.consumer])
+
             self._errors = errors = {report.consumer: report.error for report in reports if report.error}
             self._pending = {consumer: value for consumer, value in self._pending.items() if consumer.name in errors}
             self._attempts += 1

@@ -46,7 +46,9 @@ class Resource(Generic[T]):
             context = self._factory() if loop is None else _hold_on_loop(self._factory, loop, timeout, stop)
             if not isinstance(context, AbstractContextManager):
                 raise TypeError("Without an async database, the function must return a synchronous context manager")
+
             self._values.append(stack.enter_context(context))
+
         try:
             yield
         finally:
@@ -71,7 +73,9 @@ def _hold_on_loop(
 
     Leaving may take ``timeout`` seconds. ``stop`` is called if the task ends early, as when its task group fails.
     """
-    opened, closed, must_close = Future[T](), Future[None](), asyncio.Event()
+    opened = Future[T]()
+    closed = Future[None]()
+    must_close = asyncio.Event()
 
     async def hold() -> None:
         try:
@@ -81,13 +85,17 @@ def _hold_on_loop(
                     opened.set_result(await stack.enter_async_context(context))
                 else:
                     opened.set_result(stack.enter_context(context))
+
                 await must_close.wait()
+
             if not must_close.is_set():
                 raise RuntimeError("It closed while the consumer was running")
+
             closed.set_result(None)
         except BaseException as error:  # noqa: BLE001 - raised in the consumer's thread; SystemExit would end the loop
             if opened.done() and not must_close.is_set():
                 stop()
+
             (closed if opened.done() else opened).set_exception(error)
 
     task = asyncio.run_coroutine_threadsafe(hold(), loop)
@@ -97,6 +105,7 @@ def _hold_on_loop(
         call_on_loop(loop, must_close.set)
         if not wait_for_future(closed, timeout):
             raise TimeoutError(f"It did not close within the shutdown timeout of {timeout:g} s")
+
         closed.result()
     finally:
         task.cancel()

@@ -173,11 +173,13 @@ def share_connections(
             engine = consumer_engine(engine) if handler_loop is None else consumer_async_engine(engine)
         if isinstance(engine, Engine):
             return SharedConnections(engine, connection_class, owns_engine=engine is not database)
+
         assert handler_loop is not None
         return AsyncSharedConnections(engine, handler_loop)
 
     if isinstance(database, str) and database.startswith("sqlite"):
         return closing(create())  # SQLite has no connection limit, and this engine's pool is sized for one consumer.
+
     return _registry.use((database_key(database), handler_loop), create)
 
 

@@ -107,6 +107,7 @@ class SingleFetcher:
         if self._pool is None:
             self._held, self._held_until = wanted, inf
             return
+
         try:
             self._update(self._pool, wanted)
             self._outage.record_success()
@@ -116,16 +117,20 @@ class SingleFetcher:
                 self._outage.record_failure(error if isinstance(error, PillarboxError) else type(error).__name__, 0.0)
 
     def _update(self, pool: SharedPool, wanted: frozenset[str]) -> None:
-        owner, started_at = self._owner, time.monotonic()
+        owner = self._owner
+        started_at = time.monotonic()
         if unwanted := self._held - wanted:
             self._held -= unwanted
             pool.run_periodic(partial(owner.release, queues=unwanted), writes=True)
+
         free = wanted if wanted == self._held else wanted - pool.run_periodic(owner.find_taken)
         held = frozenset(pool.run_periodic(partial(owner.acquire, queues=free), writes=True) if free else ())
         for queue in sorted(wanted - held - self._taken):
             _log.info("consumer %s does not fetch from %s, which another of its processes reads", owner.consumer, queue)
+
         for queue in sorted(held & self._taken):
             _log.info("consumer %s takes over %s", owner.consumer, queue)
+
         self._taken = wanted - held
         self._held = held
         self._held_until = started_at + owner.seconds

@@ -54,8 +54,10 @@ class Endpoint:
                     f"The `authorization` of {owner} is invalid, or its URL has credentials too.",
                     fix="Use one line of ASCII text, such as `Bearer TOKEN`, and a URL without a user.",
                 )
+
         if not 0 < timeout < float("inf"):
             raise ConfigError(f"The timeout of {owner} is {timeout}.", fix="Pass a positive number of seconds.")
+
         self._timeout = timeout
         self._tls = self._url.scheme == "http" or ssl.create_default_context()
         self._loops_by_process_id: dict[int, LoopThread] = {}
@@ -89,17 +91,21 @@ class Endpoint:
         else:
             if 200 <= status < 300:
                 return
+
             problem = f"HTTP {status} {responses.get(status, '')}".strip()
             if 300 <= status < 400:
                 problem += " (redirects are not followed)"
             if seconds := _parse_retry_after(retry_after):
                 raise RetryLaterError(f"The endpoint asks to wait for {seconds:.0f} s: {problem}.", seconds=seconds)
+
         raise WebhookFailedError(f"The endpoint did not accept the webhook: {problem}.")  # without aiohttp's exception
 
     async def _post(self, event: Received[bytes]) -> tuple[int, str]:
         """Use a new connection, so that a surplus response cannot confirm the next event. The body is never read."""
         # Dots separate the ID, the timestamp and the body in the signed text.
-        webhook_id, timestamp, body = quote(event.id).replace(".", "%2E"), str(int(time.time())), _build_body(event)
+        webhook_id = quote(event.id).replace(".", "%2E")
+        timestamp = str(int(time.time()))
+        body = _build_body(event)
         signature = " ".join(sign(self._keys, webhook_id, timestamp, body))
         headers = {"webhook-id": webhook_id, "webhook-timestamp": timestamp, "webhook-signature": signature}
         async with aiohttp.ClientSession(
@@ -145,6 +151,7 @@ def _parse_url(text: str, schemes: tuple[str, ...], description: str) -> URL:
             and " " not in text
         ):
             return url
+
     raise ConfigError(
         f"{description} is invalid.", fix=f"Start it with {schemes[0]}://, and encode spaces and non-ASCII characters."
     )
@@ -187,4 +194,5 @@ def _parse_retry_after(value: str) -> float:
             seconds = date.replace(tzinfo=date.tzinfo or UTC).timestamp() - time.time()
     except (ValueError, OverflowError):
         return 0.0
+
     return min(max(seconds, 0.0), _MAX_RETRY_AFTER)

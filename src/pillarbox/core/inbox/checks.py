@@ -51,7 +51,8 @@ def record_and_check(
 
 
 def _check(connection: Connection, consumer: str, hashes: Mapping[str, int]) -> dict[str, CheckResult]:
-    matches, use_index = f"event_id IN ({placeholders(hashes)})", dialect_of(connection).force_index
+    matches = f"event_id IN ({placeholders(hashes)})"
+    use_index = dialect_of(connection).force_index
     sql = (
         f"SELECT {_RESULT_OF_RECORD}, event_id, 0 FROM pillarbox_inbox_event{use_index()}"
         f" WHERE consumer = ? AND {matches}"
@@ -67,6 +68,7 @@ def _check(connection: Connection, consumer: str, hashes: Mapping[str, int]) -> 
     for result, event_id, _ in rows:
         if event_id is not None:
             results[event_id] = min(results[event_id], CheckResult(result))
+
     return results
 
 
@@ -84,6 +86,7 @@ def _run_on_postgres(
     if not hashes:
         execute(connection, insert, *records)
         return {}
+
     sql = (
         f"WITH recorded AS ({insert}) SELECT id, result FROM (SELECT id, COALESCE("
         f"(SELECT {_RESULT_OF_RECORD} FROM pillarbox_inbox_event WHERE consumer = ? AND event_id = v.id),"

@@ -133,11 +133,13 @@ class Claimant:
         dialect.prefer_indexes(connection)
         others = f" AND NOT {dialect.id_in(excluded, 'key_hash')}" if excluded else ""
         columns = f"key_hash, {dialect.seconds_since('due_at')} AS overdue, is_retry, is_shared"
-        selects, parameters = [], list[object]()
+        selects = []
+        parameters = list[object]()
         for is_retry in ("false", "true"):
             sql, values = self._build_select(connection, columns, is_retry)
             selects.append(f"SELECT * FROM ({sql}{others} ORDER BY due_at LIMIT {limit:d}) AS retry_{is_retry}")
             parameters += values
+
         rows = execute(connection, f"{' UNION ALL '.join(selects)} ORDER BY 2 DESC LIMIT {2 * limit:d}", *parameters)
         return [
             ScheduledHold(key_hash, due_in=-float(overdue), is_retry=bool(is_retry), is_shared=bool(is_shared))
@@ -147,7 +149,8 @@ class Claimant:
     def has_work(self, connection: Connection) -> bool:
         """Return whether a hold is due, is claimed by this process, is shared, or was postponed after a crash."""
         dialect = dialect_of(connection)
-        now, soon = dialect.now_plus("0"), dialect.now_plus(f"{self.lease:.3f}")
+        now = dialect.now_plus("0")
+        soon = dialect.now_plus(f"{self.lease:.3f}")
         condition = f"due_at <= {now} OR claim = ? OR (crashes > 0 AND due_at <= {soon})"
         condition += f" OR ({parking.match_shared(connection)})"
         return bool(self._select_scheduled(connection, "key_hash", f" AND ({condition}) LIMIT 1", self.token))
@@ -199,6 +202,7 @@ class Claimant:
         )
         if self.ignore_failures_since is None:
             return sql, [self.consumer, *self.sources]
+
         sql += f" AND {_has_not_failed_since(connection)}"
         return sql, [self.consumer, *self.sources, self.ignore_failures_since]
 
@@ -218,20 +222,24 @@ class Claimant:
             delay = delay_of(hold._replace(crashes=hold.crashes + has_crashed))
             if delay is None:
                 continue
+
             crashes = self._count_crash(connection, hold) if has_crashed else hold.crashes
             if delay and crashes:
                 parking.schedule_holds(connection, self.consumer, [hold.key_hash], Schedule(delay), crashes="crashes")
             else:
                 crash_counts[hold.key_hash] = crashes
+
         columns = f"{_select_has_successor(connection)}, {self._event_columns(connection)}"
         heads = parking.read_first_events(connection, self.consumer, crash_counts, columns)
         claimed = []
         for key_hash, (has_successor, *row) in heads.items():
-            events, crashes = [_to_event(row)], crash_counts[key_hash]
+            events = [_to_event(row)]
+            crashes = crash_counts[key_hash]
             if page_size > 1 and has_successor and events[0].state == "HELD" and not crashes:
                 events = self._read_page(connection, key_hash, page_size)
             if events[0].state != "DEAD":
                 claimed.append(ClaimedHold(key_hash, crashes, events))
+
         claimed_hashes = {hold.key_hash for hold in claimed}
         parking.schedule_holds(connection, self.consumer, claimed_hashes, self.lease_schedule, crashes="crashes")
         parking.advance_holds(connection, self.consumer, crash_counts.keys() - claimed_hashes)
@@ -252,6 +260,7 @@ class Claimant:
                 " AND attempts < ?"
             )
             execute(connection, sql, unfinished[0], self.consumer, MAX_ATTEMPTS)
+
         parking.schedule_holds(connection, self.consumer, [key_hash], Schedule(), crashes=f"{crashes:d}")
         return crashes
 
@@ -310,13 +319,16 @@ class Claimant:
         holds = parking.lock_holds(connection, self.consumer, [release.key_hash for release in releases])
         if unrecorded := [event_id for release in releases for event_id in release.unrecorded]:
             insert_records(connection, self.consumer, unrecorded)
+
         own = [each for each in releases if each.key_hash in holds and holds[each.key_hash].claim == self.token]
-        finished, failures = [event_id for release in own for event_id in release.finished], {}
+        finished = [event_id for release in own for event_id in release.finished]
+        failures = {}
         for key_hash, (event_id, failure) in [(release.key_hash, release.failed) for release in own if release.failed]:
             if find_applied(connection, self.consumer, [event_id]):  # Only the response to the commit was lost.
                 finished.append(event_id)
             elif parking.record_failure(connection, self.consumer, key_hash, event_id, failure, ascii_only=ascii_only):
                 failures[event_id] = failure
+
         used = {release.key_hash for release in own if release.finished or release.failed}
         remaining = parking.finish_events(connection, self.consumer, finished, used)
         due_in = parking.advance_holds(connection, self.consumer, remaining, failures)
@@ -324,6 +336,7 @@ class Claimant:
             if release.delay or release.key_hash not in used:  # An unused claim keeps its count of crashes.
                 schedule = Schedule(release.delay)
                 parking.schedule_holds(connection, self.consumer, [release.key_hash], schedule, crashes="crashes")
+
         return set(failures), due_in
 
 

@@ -72,6 +72,7 @@ def record_missing(connection: Connection, consumer: str, name: str) -> float:
     count = "SELECT COUNT(missing_since) FROM pillarbox_inbox_event_type WHERE consumer = ?"
     if execute(connection, count, consumer).scalar_one() >= MAX_TYPES:
         name = OTHER_TYPES
+
     _ensure_row(connection, consumer, name)
     sql = (
         f"UPDATE pillarbox_inbox_event_type SET missing_since = {clock.now(connection)}"

@@ -33,7 +33,8 @@ class LeaseOwner(NamedTuple):
         """Take or renew the leases that no other process holds, and return their queues."""
         if self._update(connection, queues) == len(queues):
             return set(queues)
-        columns, ignore = "consumer, queue, claim, leased_until, lease_ms", dialect_of(connection).on_conflict_ignore
+        columns = "consumer, queue, claim, leased_until, lease_ms"
+        ignore = dialect_of(connection).on_conflict_ignore
         insert = f"INSERT INTO pillarbox_inbox_lease ({columns}) VALUES (?, ?, '', '{NEVER}', 0){ignore('queue')}"
         for queue in queues:
             execute(connection, insert, self.consumer, queue)

@@ -40,7 +40,8 @@ def record(connection: Connection, consumer: str, source: str, description: str)
     A consumer that is slower than the broker's retention finds gaps all the time. The gaps of one minute therefore
     share an entry, whose ``reason`` describes the first one and whose ``detail`` describes the last one.
     """
-    now, description = clock.now(connection), sanitize_text(description)
+    now = clock.now(connection)
+    description = sanitize_text(description)
     entry_id = sha256(f"{consumer}\0{source}\0{clock.read(connection):%Y%m%d%H%M}".encode()).hexdigest()
     sql = (
         "INSERT INTO pillarbox_inbox_audit (action_id, action, outcome, acted_at, acted_by, subject, reason, detail)"
@@ -53,7 +54,9 @@ def read_open(connection: Connection, database: str) -> list[OpenGaps]:
     """Return the open gaps, if this database has an inbox. This uses the index on ``action``."""
     if not has_table(connection, inbox_audit.name):
         return []
-    entry, gaps = inbox_audit.c, []
+
+    entry = inbox_audit.c
+    gaps = []
     groups = select(entry.acted_by, entry.subject, func.min(entry.acted_at), func.max(entry.acted_at))
     groups = groups.where(IS_OPEN_GAP).group_by(entry.acted_by, entry.subject).order_by(func.max(entry.acted_at).desc())
     for consumer, source, first_at, last_at in connection.execute(groups.limit(_MAX_SOURCES)).all():
@@ -61,6 +64,7 @@ def read_open(connection: Connection, database: str) -> list[OpenGaps]:
         query = query.where(entry.subject == source).order_by(entry.acted_at.desc()).limit(_MAX_DESCRIPTIONS)
         descriptions = [*dict.fromkeys(text for row in connection.execute(query) for text in row)][:_MAX_DESCRIPTIONS]
         gaps.append(OpenGaps(consumer, source, clock.aware(first_at), clock.aware(last_at), descriptions, database))
+
     return gaps
 
 

@@ -59,6 +59,7 @@ def act(connection: Connection, consumer: str, event_ids: Sequence[str], action:
         delete_records(connection, consumer, find_unfinished(connection, consumer, ids))
         insert_records(connection, consumer, ids)
         delete_events(connection, consumer, ids)
+
     for row in rows:
         sql = (
             "INSERT INTO pillarbox_inbox_repair (consumer, event_id, action, acted_at, acted_by, reason,"
@@ -75,11 +76,13 @@ def act(connection: Connection, consumer: str, event_ids: Sequence[str], action:
             insert_holds(connection, consumer, {own_hash: (row.source, Schedule(None))})
             sql = f"UPDATE pillarbox_inbox_parked SET key_hash = {own_hash:d} WHERE {ONE_EVENT}"
             execute(connection, sql, row.event_id, consumer)
+
     if action == "replay":
         _queue_unparsed(connection, consumer, rows)
         # The operator has undone the writes, so the event must run even if its handler has finished in the meantime.
         # If a dead letter has not told the operator about its partial commit, the replay ends in one that does.
         delete_records(connection, consumer, [row.event_id for row in rows if row.cause == "partial-commit"])
+
     # A claimed hold keeps its claim while it has events, because its handler may be running. Otherwise the next event
     # could start beside that handler.
     changed = [key_hash for key_hash, (first_id,) in heads.items() if first_id in ids]
@@ -104,6 +107,7 @@ def _lock_events(
     """Lock the holds of these events, and return the holds and the events' current rows."""
     if not event_ids:
         return {}, []
+
     sql = (
         "SELECT key_hash, event_id, source, state, attempts, error, cause, headers FROM pillarbox_inbox_parked"
         f" WHERE event_id IN ({placeholders(event_ids)}) AND consumer = ? LIMIT {len(event_ids)}"
@@ -113,5 +117,7 @@ def _lock_events(
         rows = execute(connection, sql, *event_ids, consumer).all()
         if not (unlocked := {row.key_hash for row in rows} - holds.keys()):
             break
+
         holds |= lock_holds(connection, consumer, unlocked)
+
     return holds, [row for row in rows if row.key_hash not in unlocked]

@@ -180,18 +180,22 @@ def park(
         events = [event for event in events if event.event_id not in result.stored]
         if not (first_events := {event.key_hash: event for event in events}):
             return result
+
     last_positions = read_positions(connection, consumer, first_events, "DESC")
     known_ids, erased_ids, unfinished_ids = _find_known(connection, consumer, [event.event_id for event in events])
 
-    positions, rows = dict(last_positions), []
+    positions = dict(last_positions)
+    rows = []
     for event in events:
         if event.event_id not in known_ids and event.event_id not in result.stored:
             is_first = event.key_hash not in last_positions and event is first_events[event.key_hash]
             if is_first and event.event_id not in unfinished_ids:
                 result.first.add(event.event_id)
+
             positions[event.key_hash] = positions.get(event.key_hash, 0) + 1
             rows.append((event, positions[event.key_hash]))
             result.stored.add(event.event_id)
+
     _insert_events(connection, consumer, rows, ascii_only)
     if erased_ids:
         delete_records(connection, consumer, erased_ids & unfinished_ids)
@@ -221,12 +225,15 @@ def insert_holds(
         )
         execute(connection, sql, consumer, _to_json(records))
         return
+
     for hashes in chunked(sorted(holds), _EVENTS_PER_INSERT):
-        rows, parameters = [], list[object]()
+        rows = []
+        parameters = list[object]()
         for key_hash in hashes:
             source, schedule = holds[key_hash]
             rows.append(f"({key_hash:d}, ?, ?, ?, ?, ?, {_due_sql(connection, schedule.delay)}, {new_values})")
             parameters += (consumer, source, schedule.claim, schedule.missing_handler, bool(schedule.is_retry))
+
         execute(connection, f"{insert} VALUES {', '.join(rows)}{lock}", *parameters)
 
 
@@ -243,6 +250,7 @@ def _find_known(connection: Connection, consumer: str, event_ids: Sequence[str])
         )
         for event_id, kind in execute(connection, sql, consumer, *ids, consumer, *ids, *ids):
             found[kind].add(event_id)
+
     return found["known"] | found["erased"], found["erased"], found["unfinished"]
 
 
@@ -288,18 +296,22 @@ def _insert_unknown_events(
         " (SELECT 1 FROM pillarbox_inbox_erasure e WHERE e.event_id = v.event_id LIMIT 1)) IS NULL"
         " RETURNING event_id, key_position"
     )
-    result, rows = ParkResult(set(), set()), [_to_row(consumer, event, ascii_only, as_hex=True) for event in events]
+    result = ParkResult(set(), set())
+    rows = [_to_row(consumer, event, ascii_only, as_hex=True) for event in events]
     for chunk in chunked_by_weight(rows, ROWS_PER_STATEMENT, _size_of, STATEMENT_BYTES):
         for event_id, position in execute(connection, sql, _to_json(chunk)).all():
             result.stored.add(event_id)
             if position == 1:
                 result.first.add(event_id)
+
     return result
 
 
 def _to_row(consumer: str, event: NewEvent, ascii_only: bool, *, as_hex: bool) -> dict[str, Any]:
     """Return an event's value for each column in `_COLUMN_TYPES`."""
-    plain_headers, headers, failure = to_plain(event.headers), encode_json(event.headers), event.failure
+    plain_headers = to_plain(event.headers)
+    headers = encode_json(event.headers)
+    failure = event.failure
     cause, error, traceback = _format_errors(failure, ascii_only) if failure else (None, "", "")
     return {
         "key_hash": event.key_hash,
@@ -354,6 +366,7 @@ def record_failure(
         return False
     if new_hash != key_hash:
         insert_holds(connection, consumer, {new_hash: (source, Schedule.after(failure))})
+
     now = dialect_of(connection).now
     conflicting_since = f"COALESCE(conflicting_since, {now})" if failure.is_conflict else "NULL"
     sql = (
@@ -407,6 +420,7 @@ def lock_holds(
     """Lock the holds that exist, in the order of their hashes, and return them by hash."""
     if not hashes:
         return {}
+
     dialect = dialect_of(connection)
     sql = (
         f"SELECT key_hash, claim, crashes, missing_handler, {dialect.seconds_since('due_at')}, scheduled_at"
@@ -455,12 +469,15 @@ def advance_holds(
     heads = read_first_events(connection, consumer, hashes, "p.event_id, p.state, p.attempts")
     if empty := [key_hash for key_hash in hashes if key_hash not in heads]:
         _delete(connection, consumer, "pillarbox_inbox_hold", "PRIMARY", "key_hash", empty)
+
     by_schedule: dict[Schedule, list[int]] = {}
     for key_hash, (event_id, state, attempts) in heads.items():
         schedule = Schedule(None) if state == "DEAD" else Schedule.after(failures.get(event_id))
         by_schedule.setdefault(schedule._replace(is_retry=is_retry(state, attempts)), []).append(key_hash)
+
     for schedule, group in by_schedule.items():
         schedule_holds(connection, consumer, group, schedule)
+
     return min((schedule.delay for schedule in by_schedule if schedule.delay is not None), default=inf)
 
 
@@ -475,6 +492,7 @@ def read_first_events(
             " ORDER BY p.key_position LIMIT 1) AS head"
         )
         return {row[0]: row[1:] for row in execute(connection, sql, [*hashes], consumer)}
+
     positions = read_positions(connection, consumer, hashes, "ASC")
     rows: dict[int, Sequence[Any]] = {}
     for chunk in chunked([*positions.items()], _EVENTS_PER_INSERT):
@@ -484,6 +502,7 @@ def read_first_events(
             f" WHERE p.consumer = ? AND ({matches}) LIMIT {len(chunk)}"
         )
         rows |= {row[0]: row[1:] for row in execute(connection, sql, consumer)}
+
     return rows
 
 
@@ -523,6 +542,7 @@ def finish_events(connection: Connection, consumer: str, event_ids: Sequence[str
     if dialect_of(connection) is not POSTGRES or not event_ids:
         delete_events(connection, consumer, event_ids)
         return hashes
+
     # ORDER BY forces the primary key. Without it, each hold scans all parked events if one key has most of them.
     sql = (
         "WITH deleted AS (DELETE FROM pillarbox_inbox_parked WHERE event_id = ANY(CAST(? AS varchar[]))"
@@ -547,6 +567,7 @@ def _delete(connection: Connection, consumer: str, table: str, index: str, colum
             )
         else:
             sql = f"DELETE FROM {table} WHERE {column} IN ({placeholders(chunk)}) AND consumer = ?"
+
         execute(connection, sql, *chunk, consumer)
 
 

@@ -98,6 +98,7 @@ class WebhookReceiver:
         """
         if not isinstance(body, bytes | bytearray):
             raise TypeError(f"Pass the request's raw body as bytes, not as {type(body).__name__}.")
+
         by_name = {name.lower(): value for name, value in headers.items()}
         prefix = "svix" if "webhook-id" not in by_name and "svix-id" in by_name else "webhook"
         webhook_id, timestamp, signatures = (
@@ -110,14 +111,17 @@ class WebhookReceiver:
                 "The webhook's ID contains a dot followed by a timestamp, so the request may be a replay.",
                 fix="The sender must use IDs without dots, as Standard Webhooks requires.",
             )
+
         expected = sign(self._keys, webhook_id, timestamp, body)
         if not any(hmac.compare_digest(ours, theirs) for ours in expected for theirs in signatures.split()):
             raise InvalidWebhookError("No signature of the webhook matches.")
+
         if not timestamp.isdecimal() or len(timestamp) > 20 or abs(time.time() - int(timestamp)) > _TOLERANCE_SECONDS:
             raise InvalidWebhookError(
                 f"The webhook's timestamp is not within {_TOLERANCE_SECONDS} s of the current time.",
                 fix="Synchronize the clocks of the sender and the receiver.",
             )
+
         return Webhook(storable_id(webhook_id), bytes(body))
 
     def receive(self, session: Target, headers: Mapping[str, str], body: bytes) -> Webhook | None:

@@ -54,6 +54,7 @@ def cancel_scheduled(executor: Executor, dialect_name: str, event_id: UUID | str
     except ValueError as error:
         fix = "Pass the `id` of the result of add()."
         raise InvalidEventIdError(f"{str(event_id)[:80]!r} is not an event ID.", fix=fix) from error
+
     events = executor.fetch_all(
         "SELECT id, more_destinations, (SELECT mode FROM pillarbox_meta WHERE singleton = 1) FROM pillarbox_event"
         " WHERE event_id = ?",
@@ -61,9 +62,11 @@ def cancel_scheduled(executor: Executor, dialect_name: str, event_id: UUID | str
     )
     if not events:
         return CancelResult.NOT_FOUND
+
     row_id, more_destinations, mode = events[0]
     if mode == modes.DEBEZIUM:
         raise UnsupportedWithDebeziumError("Debezium publishes every event immediately, so none can be canceled.")
+
     keys = executor.fetch_all(
         f"SELECT partition_no, key_hash, id, destination_no FROM pillarbox_parked WHERE {_IS_CANCELABLE} AND id = ?",
         (row_id,),
@@ -75,6 +78,8 @@ def cancel_scheduled(executor: Executor, dialect_name: str, event_id: UUID | str
     lock = f"{dialect.no_snapshot_check}UPDATE pillarbox_parked SET error_at = {dialect.now} {_WHERE_ROW}"
     if len(keys) != count_destinations(more_destinations) or not all(executor.execute_count(lock, key) for key in keys):
         return CancelResult.TOO_LATE
+
     for key in keys:
         executor.execute_count(f"UPDATE pillarbox_parked SET state = 'CANCELED', due_at = NULL {_WHERE_ROW}", key)
+
     return CancelResult.CANCELED

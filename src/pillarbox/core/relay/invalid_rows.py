@@ -31,12 +31,14 @@ def find_problem(message: Message) -> str | None:
         return "occurred_at is not a valid time"
     if message.schema_version < 1:
         return "schema_version is less than 1"
+
     if message.headers is not None:
         try:
             if reserved := _FORBIDDEN_HEADERS.intersection(_decode_headers(message.headers)):
                 return f"headers contains the reserved name {min(reserved)!r}"
         except msgspec.DecodeError as error:
             return f"headers is not a JSON object of strings: {error}"
+
     return None
 
 
@@ -48,6 +50,7 @@ def begin_valid(
     """Pass a batch to ``begin``, except for the invalid events and the later events of their keys."""
     if not any(map(find_problem, messages)):
         return begin(messages, unordered)
+
     failures: dict[int, Outcome] = {}
     blocked: dict[tuple[str, str | None], Outcome] = {}
     for index, message in enumerate(messages):
@@ -58,6 +61,7 @@ def begin_valid(
             failures[index] = InvalidRow(f"the row is invalid: {problem}. Correct it, then replay it.", certain=True)
             if key is not None:
                 blocked[key] = withheld_behind(message)
+
     valid = [index for index in range(len(messages)) if index not in failures]
     still_unordered = [position for position, index in enumerate(valid) if index in unordered]
     wait_for_valid = begin([messages[index] for index in valid], still_unordered) if valid else lambda timeout: []
@@ -65,6 +69,7 @@ def begin_valid(
     def wait_for_all(timeout: float) -> list[Outcome] | None:
         if (published := wait_for_valid(timeout)) is None:
             return None
+
         outcomes = failures | dict(zip(valid, published, strict=True))
         return [outcomes[index] for index in range(len(messages))]
 

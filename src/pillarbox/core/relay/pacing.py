@@ -70,7 +70,8 @@ class Pacing:
 
         All relays of an outbox are woken for each event, so the shortest pause grows with ``relay_count``.
         """
-        shortest, pause = MIN_PAUSE, now - max(self._started_at, self._worked_at, self._woken_at)
+        shortest = MIN_PAUSE
+        pause = now - max(self._started_at, self._worked_at, self._woken_at)
         if self._expects_commit and self._woken_at > self._worked_at:
             shortest = min(MIN_PAUSE, _MIN_PAUSE_BEFORE_COMMIT * relay_count**2)
             pause *= _PAUSE_FRACTION_BEFORE_COMMIT

@@ -81,9 +81,11 @@ class WatermarkTracker:
             return False
         if transactions is None:
             return now - self._listed_at >= self._late_commit
+
         self._listed_at = now
         if self._blocking_transactions is not None:
             transactions &= self._blocking_transactions
+
         self._blocking_transactions = transactions
         if transactions and now - self._warned_at >= self._late_commit:
             self._warned_at = now
@@ -92,4 +94,5 @@ class WatermarkTracker:
                 (now - self._proposed_at) / 60,
                 ", ".join(sorted(transactions)[:5]),
             )
+
         return not transactions

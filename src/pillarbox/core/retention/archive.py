@@ -131,8 +131,10 @@ def load_for_archive(connection: Connection, ids: Sequence[int]) -> list[Archive
         deliveries = _load_deliveries(connection, chunk)
         rows = connection.execute(select(outbox_event).where(outbox_event.c.id.in_(chunk)).order_by(outbox_event.c.id))
         for row in rows:
-            recorded_at, outcomes = clock.aware(row.recorded_at), sorted(deliveries[row.id])
+            recorded_at = clock.aware(row.recorded_at)
+            outcomes = sorted(deliveries[row.id])
             events.append(ArchivedEvent(row.id, _to_message(row), row.more_destinations, recorded_at, outcomes))
+
     return events
 
 
@@ -140,16 +142,20 @@ def _load_deliveries(connection: Connection, ids: Sequence[int]) -> dict[int, li
     deliveries: dict[int, list[ArchivedDelivery]] = defaultdict(list)
     receipts = with_index(select(outbox_receipt), outbox_receipt).where(outbox_receipt.c.id.in_(ids))
     for row in connection.execute(receipts):
-        sent_at, partition, offset = clock.aware(row.sent_at), row.broker_partition, row.broker_offset
+        sent_at = clock.aware(row.sent_at)
+        partition = row.broker_partition
+        offset = row.broker_offset
         deliveries[row.id].append(
             ArchivedDelivery(row.destination_no, "SENT", sent_at, row.relay, partition, offset, None)
         )
+
     names = ("id", "destination_no", "state", "error_at", "error")
     for query in _select_failed(connection, ids, ", ".join(names)):
         for row in connection.execute(text(query).columns(*outbox_parked.c[names])):
             deliveries[row.id].append(
                 ArchivedDelivery(row.destination_no, row.state, clock.aware(row.error_at), None, None, None, row.error)
             )
+
     return deliveries
 
 

@@ -113,8 +113,10 @@ class BackgroundPruner:
             error = f"[{failure.code}] The archive function raised {type(failure.__cause__).__name__}. See the log."
         except Exception as failure:  # noqa: BLE001 - reported below; the thread must survive any error
             error = str(failure) if isinstance(failure, PillarboxError) else mask_text(repr(failure))
+
         if error != self._recorded_error:
             self._report(engine, error)
+
         engine.dispose()
 
     def _prune(
@@ -122,6 +124,7 @@ class BackgroundPruner:
     ) -> None:
         if not Transactions(engine, tries=2).read(self._has_old_event):
             return
+
         # All runs of a day share one entry in the audit log. Otherwise they would crowd out the operators' entries.
         keep = self._settings.keep.sent
         action = Action(
@@ -131,6 +134,7 @@ class BackgroundPruner:
             while is_leader():
                 with self._budget.charging():
                     step = pruner.step()
+
                 stats.pruned += step.removed
                 if step.finished or stopping.wait(max(step.pause, self._budget.pause_seconds())):
                     return

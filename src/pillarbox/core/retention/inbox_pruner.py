@@ -105,6 +105,7 @@ def check_keep(keep: float, outbox_keep: float, reader: TopicReader | None = Non
             f"Inbox records would be kept for {age(keep)}, but an event may be delivered again for {age(window)}.",
             fix=fix,
         )
+
     for topic in topics:
         if reader and has_older_messages(reader, topic, keep):
             raise ConfigError(
@@ -187,10 +188,12 @@ class InboxPruner:
         consumer = self._consumer or self._move_to_next_consumer("")
         if consumer is None:
             return 0
+
         event_ids, next_after = self._database.read(partial(self._find_expired, consumer=consumer))
         if event_ids:
             exclude = partial(inbox_selection.without_stored_events, event_ids=event_ids, outboxes=self._outbox_tables)
             event_ids = self._database.read(exclude)
+
         count = len(event_ids)
         if event_ids and not self._dry_run:
             count = self._database.write(partial(self._delete_records, consumer=consumer, event_ids=event_ids))
@@ -199,11 +202,13 @@ class InboxPruner:
                 self.effects_removed += self._database.write(
                     lambda conn: delete_effects(conn, inbox_selection.find_effects_of(conn, consumer, event_ids))
                 )
+
         self.removed[consumer] = self.removed.get(consumer, 0) + count
         if next_after is not None:
             self.position = next_after
         else:
             self._move_to_next_consumer(consumer)
+
         return count
 
     @cached_property
@@ -212,7 +217,8 @@ class InboxPruner:
 
     def _find_expired(self, connection: Connection, consumer: str) -> tuple[list[str], str | None]:
         """Return up to one batch of expired event IDs, and the ID after which to continue (None at the end)."""
-        with_keys, batch_size = self._settings.business_keys, self._throttle.batch
+        with_keys = self._settings.business_keys
+        batch_size = self._throttle.batch
         start = inbox_selection.BEFORE_BUSINESS_KEYS if with_keys else inbox_selection.AFTER_BUSINESS_KEYS
         after = self.position or start
         for _ in range(_PAGES_PER_STEP):
@@ -224,9 +230,11 @@ class InboxPruner:
                 return expired[:batch_size], expired[batch_size - 1]
             if page.size < inbox_selection.PAGE_SIZE:
                 return expired, None
+
             after = page.last
             if expired:
                 return expired, after
+
         return [], after
 
     def _delete_records(self, connection: Connection, consumer: str, event_ids: list[str]) -> int:
@@ -256,6 +264,7 @@ class InboxPruner:
     def _prune_effects(self) -> int:
         if self._finished:
             return 0
+
         keep = self._settings.keep
         if self._dry_run:
             removed = self._database.read(lambda connection: count_expired_effects(connection, keep))
@@ -263,11 +272,13 @@ class InboxPruner:
             removed = self._database.write(
                 lambda conn: self._audit(conn, delete_expired_effects(conn, keep, self._throttle.batch))
             )
+
         self.effects_removed += removed
         if not (removed or self._dry_run):
             removed = self._database.write(
                 lambda conn: self._audit(conn, delete_history(conn, keep, self._throttle.batch))
             )
+
         self._finished = self._dry_run or removed == 0
         return removed
 
@@ -293,5 +304,6 @@ def delete_history(connection: Connection, keep: float, limit: int) -> int:
         if keys := connection.scalars(expired.limit(limit)).all():
             connection.execute(delete(key.table).where(key.in_(keys)))
             return len(keys)
+
     delete_old_entries(connection, inbox_audit)
     return 0

@@ -27,6 +27,7 @@ def claim_scan(connection: Connection, consumer: str) -> str | None:
             f"INSERT INTO pillarbox_inbox_pruning (consumer, due_at, after_event_id, problem) VALUES (?, {now}, '', '')"
         )
         execute(connection, sql + dialect_of(connection).on_conflict_ignore("consumer"), consumer)
+
     clock_was_set_back = f"due_at > {clock.after(connection, str(2 * MAX_PAUSE_SECONDS))}"
     sql = (
         f"UPDATE pillarbox_inbox_pruning SET due_at = {clock.after(connection, str(CLAIM_SECONDS))}"

@@ -47,6 +47,7 @@ def read_page(connection: Connection, consumer: str, after: str, keep: float) ->
     size, last, has_expired = execute(connection, sql, consumer, after).one()
     if not has_expired:
         return Page(size, last or after, [])
+
     sql = f"SELECT event_id FROM {page} WHERE applied_at < {cutoff} ORDER BY event_id"
     return Page(size, last, execute(connection, sql, consumer, after).scalars().all())
 
@@ -61,6 +62,7 @@ def find_outbox_tables(database: Transactions) -> list[str]:
                 readable.append(name)
             except AccessDeniedError:
                 log.debug("cannot read %s, so it counts as an outbox in another database", name)
+
     return readable
 
 
@@ -81,6 +83,7 @@ def without_stored_events(connection: Connection, event_ids: Sequence[str], outb
     ascii_ids = [*filter(str.isascii, event_ids)]  # MySQL cannot compare an outbox's IDs with other text.
     for name in outboxes if ascii_ids else ():
         stored.update(connection.scalars(select(event_id).select_from(table(name)).where(event_id.in_(ascii_ids))))
+
     return [candidate for candidate in event_ids if candidate not in stored]
 
 
@@ -90,12 +93,14 @@ def find_effects_of(connection: Connection, consumer: str, event_ids: Sequence[s
     An effect whose name is not that of a consumer may belong to any of them, so it stays until the last record is gone.
     It also stays if it is recent: a consumer that is far behind may have run it, and have no record yet.
     """
-    effect, record = inbox_effect.c, inbox_event.c
+    effect = inbox_effect.c
+    record = inbox_event.c
     is_old = effect.started_at < text(clock.after(connection, str(-_RECENT_EFFECT_SECONDS)))
     query = select(*effect["effect_id", "consumer", "event_id", "state"]).where(is_old | (effect.consumer == consumer))
     query = with_index(query, inbox_effect, "pillarbox_inbox_effect_event")
     if not (rows := connection.execute(query.where(effect.event_id.in_(event_ids))).all()):
         return []
+
     others = {*iter_consumers(connection)} - {consumer}
     still_recorded = set[str]()
     for name in others:

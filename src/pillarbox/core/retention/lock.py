@@ -58,7 +58,9 @@ class _SessionLock:
             except exc.DBAPIError as error:
                 if not error.connection_invalidated:
                     raise
+
             self.release()
+
         # Use autocommit, because an open transaction would delay InnoDB's purge and PostgreSQL's vacuum while pruning.
         connection = self._engine.connect().execution_options(isolation_level="AUTOCOMMIT")
         self._connection = connection
@@ -67,14 +69,17 @@ class _SessionLock:
             # session, and the pooler reserves that session only during a transaction. If the client disconnects during
             # the transaction, the pooler closes the session, which releases the lock.
             connection.exec_driver_sql("BEGIN; SET LOCAL idle_in_transaction_session_timeout = 0")
+
         is_acquired = bool(fetch(connection, self._queries.try_acquire)[0][0])
         if not is_acquired:
             self.release()
+
         return is_acquired
 
     def release(self) -> None:
         if self._connection is None:
             return
+
         connection, self._connection = self._connection, None
         try:
             # Release the lock explicitly, because the server may take a moment to notice the disconnect.
@@ -104,6 +109,7 @@ class _FileLock:
                 self.release()
                 if error.sqlite_errorcode != sqlite3.SQLITE_BUSY:
                     raise
+
         return self._connection is not None
 
     def release(self) -> None:

@@ -44,6 +44,7 @@ class RetentionPeriods:
                     f"A retention period must be a number of seconds, got {period!r}.",
                     fix="Pass a number such as 30 * 86_400. For a relay that deletes nothing, pass retention=None.",
                 )
+
         if self.sent < 0 or (self.dead is not None and self.dead < 0):
             raise ConfigError(f"Retention periods must not be negative, got sent={self.sent} and dead={self.dead}.")
 
@@ -78,6 +79,7 @@ class Throttle:
                 f"Invalid pruning limits: batch={batch}, rate={rate}, share={share}.",
                 fix=f"Use a batch of 1 to {MAX_BATCH}, a rate of 0 or more, and a share above 0 and at most 1.",
             )
+
         self.batch = batch
         self._max_batch = batch
         self._rate = rate
@@ -93,6 +95,7 @@ class Throttle:
             self._slow_down()
         else:
             self._speed_up()
+
         self._seconds_per_event.append(cost)
         rate_pause = events / self._rate - seconds if self._rate else 0.0
         share_pause = seconds * (1 / self._share - 1)

@@ -157,6 +157,7 @@ class Pruner:
         if self._lock is not None and not self._lock.try_acquire():
             self._end_run()
             return StepResult(0, self._settings.interval, locked_out=True)
+
         try:
             return self._run_batch()
         except DatabaseBusyError as error:
@@ -179,9 +180,11 @@ class Pruner:
         self._after_row_id = next_after or 0
         if next_after is None:
             del self._phases[0]
+
         pause = self._throttle.record_batch(removed, time.monotonic() - started_at)
         if self._phases:
             return StepResult(removed, pause)
+
         self._end_run()
         return StepResult(removed, max(pause, self._settings.interval), finished=True)
 
@@ -204,6 +207,7 @@ class Pruner:
         candidates, next_after = self._database.read(partial(self._find_candidates, scope=scope, after=after))
         if not candidates:
             return 0, next_after
+
         if callable(self._settings.archive):
             prunable = self._database.read(partial(find_prunable_sent, candidates=candidates, scope=scope, lock=False))
             ids, next_after = _limit_bytes(prunable.events, next_after)
@@ -211,6 +215,7 @@ class Pruner:
             # Delete only the archived events. Other candidates may have become prunable since the check.
             allowed = {*ids, *prunable.dangling}
             candidates = [candidate for candidate in candidates if candidate.id in allowed]
+
         return self._database.write(
             partial(self._delete_sent, candidates=candidates, scope=scope, next_after=next_after)
         )
@@ -227,9 +232,12 @@ class Pruner:
             if len(candidates) >= self._throttle.batch:
                 del candidates[self._throttle.batch :]
                 return candidates, candidates[-1].id
+
             if len(page) < _PAGE_SIZE:
                 return candidates, None
+
             after = page[-1].id
+
         return candidates, after
 
     def _delete_sent(
@@ -243,10 +251,12 @@ class Pruner:
         }
         if self._settings.archive == ARCHIVE_TO_TABLE:
             copy_to_archive(connection, ids)
+
         with self._minimal_row_image(connection):
             removed = delete_events(connection, ids)
             faultpoints.reach("prune.before-commit")
             delete_receipts(connection, receipts)
+
         self._audit(connection, removed)
         return removed, next_after
 
@@ -257,11 +267,13 @@ class Pruner:
         ids = sorted({row_id for row_id, is_expired in rows if is_expired})
         if not ids:
             return 0, next_after
+
         if callable(self._settings.archive):
             prunable = self._database.read(partial(find_prunable_dead, ids=ids, scope=scope, lock=False))
             ids, next_after = _limit_bytes(prunable.events, next_after)
             self._call_archive(self._settings.archive, ids)
             ids = sorted([*ids, *prunable.dangling])
+
         return self._database.write(partial(self._delete_dead, ids=ids, scope=scope, next_after=next_after))
 
     def _delete_dead(
@@ -272,12 +284,14 @@ class Pruner:
         ids, next_after = _limit_bytes(prunable.events, next_after)
         if self._settings.archive == ARCHIVE_TO_TABLE:
             copy_to_archive(connection, ids)
+
         to_delete = {*ids, *prunable.dangling}
         receipts = {row_id: count for row_id, count in prunable.receipts.items() if row_id in to_delete}
         with self._minimal_row_image(connection):
             delete_parked(connection, [key for key in prunable.parked if key.id in to_delete])
             removed = delete_events(connection, sorted(to_delete))
             delete_receipts(connection, receipts)
+
         release_holds(connection, [hold for hold, row_id in prunable.holds.items() if row_id in to_delete])
         self._audit(connection, removed)
         return removed, next_after
@@ -289,6 +303,7 @@ class Pruner:
     def _call_archive(self, archive: ArchiveFunction, ids: list[int]) -> None:
         if not ids:
             return
+
         events = self._database.read(partial(load_for_archive, ids=ids))
         try:
             with application_work():
@@ -297,6 +312,7 @@ class Pruner:
             raise ArchiveFailedError(
                 f"The archive function failed for {len(events)} events: {type(error).__name__}: {error}."
             ) from error
+
         faultpoints.reach("prune.after-archive")
 
     @contextmanager
@@ -321,14 +337,19 @@ def prune_messages(
 ) -> tuple[int, bool]:
     """Delete the old messages of the database broker. Return their number, and whether nothing is left to delete."""
     throttle = Throttle(batch=settings.batch, rate=settings.rate, share=settings.share)
-    removed, started_at, cpu_before = 0, time.monotonic(), time.thread_time()
+    removed = 0
+    started_at = time.monotonic()
+    cpu_before = time.thread_time()
     for count in prune(settings.keep.sent, settings.batch):
         removed += count
         budget.charge(time.thread_time() - cpu_before)
         pause = max(throttle.record_batch(count, time.monotonic() - started_at), budget.pause_seconds())
         if once or stopping.wait(pause):
             return removed, False
-        started_at, cpu_before = time.monotonic(), time.thread_time()
+
+        started_at = time.monotonic()
+        cpu_before = time.thread_time()
+
     return removed, True
 
 

@@ -41,9 +41,12 @@ def read_oldest_message_age(
             for source in sources:
                 while age < time.time() and has_older_messages(reader, reader.topic_of(Topic(source)), age):
                     age *= _SEARCH_FACTOR
+
         return min(age, time.time())
+
     if broker.adapter.oldest_message_age:
         return max(at_least, float(broker.load("oldest_message_age")(sources, timeout=_TIMEOUT)))
+
     return max(at_least, _read_age_in_queues(broker, consumer, sources, received_ages))
 
 
@@ -51,7 +54,8 @@ def has_older_messages(reader: TopicReader, topic: str, age: float) -> bool:
     """Return whether a topic still has a message that is more than ``age`` seconds old."""
     cutoff = datetime.now(UTC) - timedelta(seconds=min(age, time.time()))
     try:
-        stored, recent = reader.offsets(topic), reader.offsets(topic, cutoff)
+        stored = reader.offsets(topic)
+        recent = reader.offsets(topic, cutoff)
     except SourceMissingError:
         return False
     return any(offsets and recent[number].start > offsets.start for number, offsets in stored.items())
@@ -69,4 +73,5 @@ def _read_age_in_queues(
                 f"The queue {queue!r} may have messages of an unknown age. {report.problem}".strip(),
                 fix="Let the consumer empty the queue. It then tries again.",
             )
+
     return max(received_ages.values(), default=0.0)

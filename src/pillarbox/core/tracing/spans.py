@@ -139,8 +139,10 @@ def start_process_span(scheme: str, consumer: str, events: Sequence[ReceivedEven
         linked = [_span_context(parent)]
     else:
         attributes["messaging.batch.message_count"] = len(events)
-        parent, producers = Context(), (_span_context(_extract_context(event.headers)) for event in events)
+        parent = Context()
+        producers = (_span_context(_extract_context(event.headers)) for event in events)
         linked = [*islice((producer for producer in producers if producer.trace_flags.sampled), MAX_LINKS)]
+
     links = [Link(span_context) for span_context in linked if span_context.is_valid]
     return tracer().start_as_current_span(name, parent, SpanKind.CONSUMER, attributes, links)
 
@@ -169,6 +171,7 @@ class SendSpans:
             self._reset_at = now + 1
             self._event_spans_left, self._batch_spans_left = MAX_EVENT_SPANS, MAX_BATCH_SPANS
             self._links_left, self._searched_events_left = MAX_LINKS, _MAX_SEARCHED_EVENTS
+
         try:
             self._record(messages, outcomes, (start_ns, time.time_ns()))
         except Exception:  # An error in the user's sampler or span processor must not stop the relay.
@@ -183,6 +186,7 @@ class SendSpans:
         for message, outcome, context in sampled[: self._event_spans_left]:
             self._event_spans_left -= 1
             self._emit([message], self._message_attributes(message, outcome), context, [], outcome, times)
+
         if self._batch_spans_left and messages:
             links = [Link(_span_context(context)) for _, _, context in sampled[: self._links_left]]
             self._batch_spans_left -= 1

@@ -46,6 +46,7 @@ def _engine_of(factory: SessionMaker) -> Engine | AsyncEngine:
         return bind.engine
     if isinstance(bind, Engine | AsyncEngine):
         return bind
+
     raise ConfigError(
         "The sessionmaker has no engine.",
         fix="Pass bind=engine to the sessionmaker or to its configure(), with the engine of Pillarbox's tables.",

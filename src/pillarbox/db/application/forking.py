@@ -37,6 +37,7 @@ def check_process(connection: Connection) -> None:
         return
     if connection.dialect.name == SQLITE.name:  # Closing it would roll back the parent's transaction in the file.
         _forget_connection(get_pool_entry(connection))
+
     # Closing makes the server roll back, and gives the other processes an error. If the transaction stayed open, they
     # could commit the caller's writes. After a ROLLBACK, they would continue without their own earlier writes.
     connection.invalidate()

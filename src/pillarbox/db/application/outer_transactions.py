@@ -34,11 +34,13 @@ class OuterTransaction:
         connection = self.transaction.connection
         if self.loop is None:
             return work(connection)
+
         if _find_running_loop() is self.loop:
             raise ConfigError(
                 "This call would block the event loop that the test's transaction needs.",
                 fix="In an async handler, use `await effects.call_async(…)` and `async with effects.steps(…)`.",
             )
+
         future = asyncio.run_coroutine_threadsafe(greenlet_spawn(work, connection), self.loop)
         return future.result(_LOOP_TIMEOUT_SECONDS)
 
@@ -52,12 +54,14 @@ _current: Final = ContextVar[tuple[OuterTransaction, ...]]("pillarbox_outer_tran
 @contextmanager
 def using_outer_transactions(transactions: Iterable[Transaction]) -> Iterator[None]:
     """Let `find_outer_transaction` return these in the block. An async one needs its event loop to be running."""
-    loop, usable = _find_running_loop(), list[OuterTransaction]()
+    loop = _find_running_loop()
+    usable = list[OuterTransaction]()
     for transaction in transactions:
         if not transaction.connection.dialect.is_async:
             usable.append(OuterTransaction(transaction, None))
         elif loop is not None:
             usable.append(OuterTransaction(transaction, loop))
+
     token = _current.set((*usable, *_current.get()))
     try:
         yield

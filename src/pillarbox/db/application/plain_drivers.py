@@ -170,6 +170,7 @@ def _get_psycopg_cursor_factory(is_async: bool) -> Callable[[Any], Any]:
         cursor = cursor_class(connection, row_factory=tuple_row)
         for python_type, dumper in dumpers:
             cursor.adapters.register_dumper(python_type, dumper)
+
         return cursor
 
     return create_cursor
@@ -205,7 +206,8 @@ class _AsyncpgAdapter(_PostgresAdapter):
     def run(self, sql: str, parameters: Sequence[Any] | None = None) -> Result:
         from asyncpg import Record
 
-        values, casts = list(parameters or ()), []
+        values = list(parameters or ())
+        casts = []
         # Send timestamps as text, because applications often replace the codec of timestamptz.
         for index, value in enumerate(values):
             if isinstance(value, datetime):
@@ -214,10 +216,12 @@ class _AsyncpgAdapter(_PostgresAdapter):
             elif isinstance(value, list) and value and isinstance(value[0], datetime):
                 values[index] = [item.isoformat() for item in value]
                 casts.append((index, "::text[]::timestamptz[]"))
+
         sql, returns_rows = self._render(sql, tuple(casts))
         if not returns_rows:
             count = await_only(self.connection.execute(sql, *values)).rpartition(" ")[2]  # such as "INSERT 0 3"
             return Result(row_count=int(count) if count.isdigit() else -1)
+
         records = await_only(self.connection.fetch(sql, *values, record_class=Record))
         columns = list(records[0].keys()) if records else ["?column?"]
         return Result(columns, [tuple(record) for record in records], len(records))

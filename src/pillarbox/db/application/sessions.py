@@ -115,11 +115,13 @@ def plain_connection_of(target: object, bind: Engine | None, api: ApiClass) -> P
         _raise_wrong_type(target, api, "a Session or Connection")
     else:
         plain = adapter(target)
+
     if bind is not None:
         raise EngineMismatchError(
             f"The {api.feature} is bound to an engine ({mask_database_url(bind.url)}), but got a plain connection.",
             fix="Omit bind if you use a driver directly.",
         )
+
     return plain
 
 
@@ -144,27 +146,34 @@ def connection_of(target: Target, bind: Engine | None, api: ApiClass) -> Connect
     """
     if isinstance(target, scoped_session):
         target = target()
+
     if isinstance(target, Session):
         connection = _get_session_connection(target, bind, api)
     elif isinstance(target, Connection):
         connection = target
     else:
         _raise_wrong_type(target, api, "a Session or Connection")
+
     if connection.closed:
         raise SessionClosedError("The connection is closed.")
+
     if connection.invalidated:
         raise DatabaseUnavailableError(
             "The connection to the database was lost in this transaction, so its changes were rolled back.",
             fix="Roll back and run the transaction again.",
         )
+
     if bind is not None and not same_engine(connection.engine, bind):
         raise _engine_mismatch_error(api, bind, [connection])
+
     try:
         disable_prepare_behind_pooler(connection)
     except DBAPIError as error:
         if classify_error(error) in _UNTRANSLATED_ERRORS:
             raise
+
         raise translate_error(error, connection.engine.url) from error
+
     return connection
 
 
@@ -177,10 +186,12 @@ def _get_session_connection(session: Session, bind: Engine | None, api: ApiClass
     except DBAPIError as error:
         if classify_error(error) in _UNTRANSLATED_ERRORS:
             raise
+
         raise translate_error(error, _session_url(session, bind)) from error
     except (InvalidRequestError, ResourceClosedError) as error:
         if error.code == _CONCURRENT_USE_CODE:
             raise
+
         raise SessionClosedError(f"The session cannot run any more statements: {error}.") from error
 
 
@@ -192,7 +203,9 @@ def _choose_bind(session: Session, bind: Engine | None, api: ApiClass) -> dict[s
         for candidate in (candidates := [*written_to, *_list_write_engines(session)]):
             if same_engine(candidate.engine, bind):
                 return {"bind": candidate}
+
         raise _engine_mismatch_error(api, bind, candidates)
+
     candidates = written_to if len(written_to) == 1 else _list_write_engines(session)
     if candidates and not all(same_engine(candidate.engine, candidates[0].engine) for candidate in candidates):
         raise EngineMismatchError(
@@ -200,6 +213,7 @@ def _choose_bind(session: Session, bind: Engine | None, api: ApiClass) -> dict[s
             "the same one as your business data.",
             fix=f"Choose it with {api.name}({'consumer, ' if api.feature == 'inbox' else ''}bind=engine).",
         )
+
     return {"bind": candidates[0]} if candidates else {}
 
 
@@ -219,6 +233,7 @@ def _engine_mismatch_error(api: ApiClass, bind: Engine, actual: Sequence[Engine 
         )
     else:
         fix = f"Use a session of the engine in {api.name}(bind=...), so that the {api.record} commits with your data."
+
     return EngineMismatchError(
         f"The {api.feature} is bound to {mask_database_url(bind.url)}, but this transaction writes to "
         f"{_format_urls(actual)}.",
@@ -243,10 +258,12 @@ def _raise_wrong_type(target: object, api: ApiClass, expected: str) -> NoReturn:
         raise NoTransactionError(
             f"{api.name} got an {type_name}, which has no transaction.", fix="Pass the session or connection."
         )
+
     if isinstance(target, (Session, scoped_session, Connection)) or is_async_target(target) or find_adapter(target):
         raise SessionTypeError(
             f"{api.name} takes {expected}, got {type_name}.", fix=f"Use {api.counterpart} with this {type_name}."
         )
+
     raise SessionTypeError(
         f"The first argument of {api.name} must be {expected}, got {type(target).__module__}.{type_name}.",
         fix="Pass the session, then the event. Without SQLAlchemy, pass a connection of psycopg 3, asyncpg or PyMySQL "
@@ -265,12 +282,15 @@ def run_when_awaited(target: AsyncTarget, api: ApiClass, call_name: str, work: C
     """
     if (adapter := find_adapter(target)) is not None and adapter.is_async:
         return _PlainCall(call_name, greenlet_spawn(work, _AwaitedConnection(adapter, target)))
+
     session = target() if isinstance(target, async_scoped_session) else target
     if not isinstance(session, (AsyncSession, AsyncConnection)):
         _raise_wrong_type(session, api, "an AsyncSession or AsyncConnection")
+
     sync = session.sync_session if isinstance(session, AsyncSession) else session.sync_connection
     if sync is None or (isinstance(sync, Connection) and sync.closed):
         raise SessionClosedError("The connection is closed, or has not been opened yet.")
+
     return PendingCall(_pending_calls_of(sync), call_name, lambda: session.run_sync(work))
 
 

@@ -66,15 +66,18 @@ def _create(url: str, create_sqlite: Callable[[URL], E], create: Callable[..., E
     try:
         if parsed.get_backend_name() == "sqlite":
             return create_sqlite(parsed)
+
         defaults = _CONNECT_ARGS.get(parsed.get_driver_name(), {})
         connect_args = {name: value for name, value in defaults.items() if name not in parsed.query}
         engine = create(parsed, connect_args=connect_args)
     except (ArgumentError, ImportError) as error:
         raise translate_error(error, url) from error
+
     sync_engine = engine if isinstance(engine, Engine) else engine.sync_engine
     enforce_tls(sync_engine)
     if parsed.get_backend_name() == "postgresql":
         support_poolers(sync_engine)
+
     return engine
 
 

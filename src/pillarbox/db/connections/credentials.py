@@ -80,11 +80,13 @@ def copy_credentials(engine: Engine, application_engine: Engine | AsyncEngine, o
         if not isinstance(resolved, Mapping):  # It is an open connection, not connect arguments.
             _configure_open_connection(resolved, engine.dialect.driver, record, overrides)
             return resolved
+
         inherited = _convert_asyncpg_arguments(resolved) if source_engine.dialect.driver == "asyncpg" else resolved
         options = " ".join(filter(None, (inherited.get("options"), kwargs.get("options"))))
         kwargs |= {name: value for name, value in inherited.items() if name not in overrides}
         if options:
             kwargs["options"] = options
+
         return None  # SQLAlchemy then opens the connection, with the updated kwargs.
 
 
@@ -96,11 +98,13 @@ def resolve_credentials(engine: Engine, record: ConnectionPoolEntry) -> Any:
     arguments = get_connect_arguments(engine)
     if arguments is None:
         return call_creator(engine, record)
+
     args, kwargs = arguments
     for listener in get_connect_listeners(engine.dialect):
         connection = listener(engine.dialect, record, args, kwargs)
         if connection is not None:
             return connection
+
     _, from_url = engine.dialect.create_connect_args(engine.url)
     return {name: value for name, value in kwargs.items() if name not in from_url or from_url[name] != value}
 
@@ -115,7 +119,9 @@ def _configure_open_connection(
             from pillarbox.db.drivers import private_psycopg  # psycopg is an optional dependency.
 
             private_psycopg.add_timeout(connection, connect_args["tcp_user_timeout"] / 1_000 + 1)
+
         return
+
     set_socket_timeouts(connection, read=connect_args["read_timeout"], write=connect_args["write_timeout"])
     with connection.cursor() as cursor:
         cursor.execute(connect_args["init_command"])
@@ -127,10 +133,12 @@ def _convert_asyncpg_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
         converted["password"] = converted["password"]()
     if "database" in arguments:
         converted["dbname"] = arguments["database"]
+
     if settings := arguments.get("server_settings"):
         converted["options"] = " ".join(
             f"-c {name}=" + str(value).replace(" ", "\\ ") for name, value in settings.items()
         )
+
     return converted | _convert_asyncpg_tls_options(arguments)
 
 
@@ -141,12 +149,15 @@ def _convert_asyncpg_tls_options(arguments: Mapping[str, Any]) -> dict[str, Any]
             "The AsyncEngine has an SSLContext or a dsn, which asyncpg accepts but psycopg does not.",
             fix="Give the relay an Engine or a URL with sslmode=verify-full&sslrootcert=FILE.",
         )
+
     prefixes = ("ssl", "tls", "channel_binding", "gssencmode")
     options = {name: value for name, value in arguments.items() if name.startswith(prefixes) and value is not None}
     if (mode := options.pop("ssl", None)) is not None:
         mode = _SSL_MODES.get(mode, mode)
         if options.setdefault("sslmode", mode) != mode:
             raise ConfigError("The database's options ssl and sslmode differ.", fix="Remove one of them.")
+
     if str(arguments.get("direct_tls")).lower() in ("true", "1"):
         options["sslnegotiation"] = "direct"
+
     return options

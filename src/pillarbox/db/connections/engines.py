@@ -104,7 +104,8 @@ def create_own_engine(
         >>> create_own_engine("sqlite:///outbox.db").dialect.name
         'sqlite'
     """
-    url, timeouts = _with_sync_driver(url_of(database)), timeouts or Timeouts()
+    url = _with_sync_driver(url_of(database))
+    timeouts = timeouts or Timeouts()
     if url.get_backend_name() != "sqlite":
         engine = _create_server_engine(database, url, pool_size, timeouts)
     elif is_in_memory(url):
@@ -114,6 +115,7 @@ def create_own_engine(
         )
     else:
         engine = sqlite_engine(url, busy_timeout=timeouts.lock, pool_size=pool_size)
+
     set_table_prefix(engine, table_prefix)
     # SQLAlchemy caches queries for the last 128 dialects, which keeps their engines in memory. The metrics use a new
     # engine for each refresh, so its compiled statements would add up to tens of megabytes.
@@ -141,9 +143,11 @@ def _create_server_engine(database: Database, url: URL, pool_size: int, timeouts
     # The order matters. The listener that support_poolers() adds opens the connection, so it must be the last one.
     if not isinstance(database, (str, URL)):
         copy_credentials(engine, database, connect_args)
+
     enforce_tls(engine)
     if is_postgres:
         support_poolers(engine, _make_psycopg_connector(timeouts.statement + 1) if engine.driver == "psycopg" else None)
+
     return engine
 
 
@@ -159,12 +163,14 @@ def _with_sync_driver(url: str | URL) -> URL:
         driver = parsed.get_driver_name()
     except (exc.ArgumentError, ImportError, ValueError) as error:  # A port that is not a number is a ValueError.
         raise translate_error(error, url) from error
+
     if driver not in _SYNC_DRIVERS:
         suggestion = _DEFAULT_DRIVERS.get(parsed.get_backend_name(), "sqlite")
         raise InvalidUrlError(
             f"Relays and commands do not support the driver {driver!r} of {mask_database_url(parsed)}.",
             fix=f"Use {suggestion}://….",
         )
+
     return parsed
 
 
@@ -229,6 +235,7 @@ def _postgres_connect_args(url: URL, timeouts: Timeouts) -> dict[str, Any]:
     if threshold := str(url.query.get("prepare_threshold", "")):
         # psycopg needs a number. It takes 0 to mean "always prepare", but in a URL, people write 0 to mean "never".
         connect_args["prepare_threshold"] = (int(threshold) or None) if threshold.isdigit() else None
+
     return connect_args
 
 
@@ -341,6 +348,7 @@ def enable_wal(dbapi_connection: Any) -> None:
                 is_busy = getattr(error, "sqlite_errorcode", 0) & 0xFF in _SQLITE_BUSY_OR_LOCKED
                 if not is_busy or time.monotonic() > deadline:
                     raise
+
             time.sleep(0.02)
     finally:
         cursor.close()

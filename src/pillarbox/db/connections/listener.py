@@ -89,11 +89,14 @@ class Listener:
             except Exception as error:  # noqa: BLE001 - Drivers share no base class for errors, and polling continues.
                 if not self._stopping.is_set():
                     delay = self._outage.record_failure(translate_error(error, self._engine.url), _RECONNECT_DELAY)
+
             for subscription in self._subscriptions.copy():
                 if subscription.channel:
                     subscription.channel = ""
                     subscription.on_notify(())
+
             self._stopping.wait(delay if self.is_supported else _MAX_CONNECTION_AGE)
+
         self._engine.dispose()
 
     def _connect_and_listen(self) -> None:
@@ -116,7 +119,8 @@ class Listener:
                 driver_connection.close()
 
     def _listen(self, connection: Any) -> None:
-        libpq, payloads = connection.pgconn, defaultdict[str, set[str]](set)
+        libpq = connection.pgconn
+        payloads = defaultdict[str, set[str]](set)
         connection.add_notify_handler(lambda notify: payloads[notify.channel].add(notify.payload))  # during a statement
         # Unlike select(), poll() accepts any file descriptor number. Unlike epoll, it needs no closing.
         selector = getattr(selectors, "PollSelector", selectors.SelectSelector)()
@@ -127,13 +131,17 @@ class Listener:
                 is_due = not subscription.channel and time.monotonic() >= retry_at.get(subscription, 0.0)
                 if is_due and not _start_listening(connection, subscription):
                     retry_at[subscription] = time.monotonic() + _MISSING_TABLE_DELAY
+
             if not payloads and selector.select(_MAX_WAIT):
                 libpq.consume_input()
+
             for notify in iter(libpq.notifies, None):
                 payloads[notify.relname.decode()].add(notify.extra.decode(errors="replace"))
+
             for subscription in self._subscriptions.copy():
                 if subscription.channel in payloads:
                     subscription.on_notify(payloads[subscription.channel])
+
             payloads.clear()
             self._outage.record_success()
 
@@ -147,6 +155,7 @@ def _start_listening(connection: Any, subscription: Subscription) -> bool:
     except UndefinedTable as error:  # The subscriber's own queries report this.
         _log.debug("cannot listen for notifications yet: %s", error)
         return False
+
     connection.execute(f"LISTEN {channel}")
     subscription.channel = channel
     subscription.on_notify(())

@@ -51,8 +51,10 @@ def timeout_arguments(driver: str) -> dict[str, int]:
             "keepalives_count": KEEPALIVE_PROBES,
             "tcp_user_timeout": _silence_limit_ms(),
         }
+
     if driver in _MYSQL_DRIVERS:
         return {"connect_timeout": CONNECT_TIMEOUT_SECONDS}
+
     return {"timeout": CONNECT_TIMEOUT_SECONDS} if driver == "asyncpg" else {}
 
 
@@ -78,6 +80,7 @@ def set_client_timeouts(connection: Connection) -> None:
     get_file_descriptor = _GET_FILE_DESCRIPTOR.get(connection.dialect.driver)
     if sys.platform != "linux" or get_file_descriptor is None:
         return
+
     try:
         descriptor = get_file_descriptor(connection.connection.driver_connection)
     except AttributeError as error:  # For example, the server has just closed the connection.
@@ -85,10 +88,12 @@ def set_client_timeouts(connection: Connection) -> None:
             "cannot set TCP timeouts, because the %s connection has no socket: %s", connection.dialect.driver, error
         )
         return
+
     # SOCK_NONBLOCK stops Python from applying socket.getdefaulttimeout(), which would change the driver's socket too.
     with socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=os.dup(descriptor)) as client:
         if client.family == socket.AF_UNIX or client.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT):
             return
+
         client.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_SECONDS)
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_SECONDS)
@@ -116,6 +121,7 @@ def set_server_timeouts(connection: Connection, idle_timeout: float) -> None:
             " WHERE (name <> 'idle_in_transaction_session_timeout' OR setting = '0')"
             " AND (name <> 'client_connection_check_interval' OR strpos(version(), 'linux') > 0)"
         )
+
     connection.exec_driver_sql(sql)
 
 

@@ -121,6 +121,7 @@ class PersistentConnection:
                 self._opened_at = time.monotonic()
             else:
                 self.discard()
+
         if self._connection is None:
             now = time.monotonic()
             pool, connection = self._next or (self.engine.pool, self.engine.connect())
@@ -134,7 +135,9 @@ class PersistentConnection:
                 except BaseException:
                     self.discard()  # Never use a connection that has not passed the check.
                     raise
+
             self._pool, self._opened_at = pool, now
+
         return self._connection
 
     def _probe_new_connection(self) -> ErrorKind | None:
@@ -143,9 +146,11 @@ class PersistentConnection:
         This runs before the old connection is closed, because after a password change, only the old connection can
         still record the error in the database.
         """
-        old_connection, on_access_denied = self._connection, self.on_access_denied
+        old_connection = self._connection
+        on_access_denied = self.on_access_denied
         if old_connection is None or not (on_access_denied or self.keep_if_refused):
             return None
+
         try:
             self.open_next()
         except (exc.SQLAlchemyError, OSError) as error:  # If the error persists, the next attempt raises it.
@@ -153,7 +158,9 @@ class PersistentConnection:
                 reason = str(translate_error(error, self.engine.url))
                 with suppress(exc.SQLAlchemyError, OSError):  # A second error must not hide the access error.
                     self._run_statement(old_connection, lambda connection: on_access_denied(connection, reason))
+
             return kind
+
         return None
 
     def discard(self) -> None:

@@ -54,19 +54,24 @@ def support_poolers(engine: Engine, connect: Callable[..., Any] | None = None) -
         except engine.dialect.loaded_dbapi.OperationalError as error:
             if options_rejected or not options or not _is_rejection_of_options(str(error)):
                 raise
+
             connection = open_connection(*args, **without_options)
             options_rejected = True
+
         try:
             is_direct = not options_rejected and not is_pooled(connection)
         except BaseException:
             connection.close()
             raise
+
         record.info[_IS_POOLED_KEY] = not is_direct
         if is_direct:
             return connection
+
         apply_options_per_transaction(record, connection, options)
         if engine.dialect.driver != "asyncpg":
             return connection
+
         # asyncpg's statement caches are configured when it connects, so reconnect to disable them.
         connection.close()
         return open_connection(*args, **{**kwargs, **_ASYNCPG_POOLER_ARGUMENTS})

@@ -79,12 +79,14 @@ class Registry(Generic[C]):
         with self._lock:
             shared, users = entries.get(key) or (create(), 0)
             entries[key] = shared, users + 1
+
         try:
             yield shared
         finally:
             with self._lock:
                 if users := entries.pop(key)[1] - 1:
                     entries[key] = shared, users
+
             if not users and entries is self._entries:
                 shared.close()
 
@@ -106,6 +108,7 @@ class SharedPool:
         self.engine = create_own_engine(database, pool_size=2 * POOL_SIZE, timeouts=timeouts_within(timeout))
         if not dialect_of(self.engine).has_server:  # SQLite is often locked, and its users must not wait for long.
             self.engine = create_own_engine(database, timeouts=Timeouts(lock=1))
+
         self._transactions = Transactions(self.engine, tries=1)
         self._timeout = timeout
         self._changed = threading.Condition()
@@ -160,14 +163,17 @@ class SharedPool:
             self._wait_for_turn(periodic=periodic)
             is_additional = bool(self._in_use) and not self._free
             connection, idle_seconds = self._take_free_or_new()
+
         if is_additional and not self._try_to_open(connection):
             # The server may be at its connection limit. Raising the error would close the working connections too.
             with self._changed:
                 del self._in_use[connection]
                 self._changed.wait_for(self._is_available, self._timeout)
                 connection, idle_seconds = self._take_free_or_new()
+
         if idle_seconds > IDLE_SECONDS and dialect_of(self.engine) is not POSTGRES:
             connection.discard()  # MySQL applies the idle timeout outside a transaction too.
+
         return connection
 
     def _is_available(self) -> bool:
@@ -178,6 +184,7 @@ class SharedPool:
         if periodic:
             self._wait_while_others_progress()
             return
+
         self._waiting += 1
         try:
             if self._waiting <= CONSUMERS_PER_CONNECTION * len(self._in_use):
@@ -203,6 +210,7 @@ class SharedPool:
             connection = PersistentConnection(
                 self.engine, self._transactions, self._detect_failover, keep_if_refused=True
             )
+
         self._in_use[connection] = now
         return connection, now - used_at
 
@@ -215,14 +223,17 @@ class SharedPool:
         return True
 
     def _give_back(self, connection: PersistentConnection) -> None:
-        now, unused = time.monotonic(), []
+        now = time.monotonic()
+        unused = []
         with self._changed:
             del self._in_use[connection]
             self._free.append((connection, now))
             keep = 0 if self._is_closed else max(0, POOL_SIZE - len(self._in_use))
             while self._free and (len(self._free) > keep or now - self._free[0][1] > IDLE_SECONDS):
                 unused.append(self._free.pop(0)[0])
+
             self._changed.notify_all()
+
         for old in unused:
             old.discard()
 

@@ -104,22 +104,26 @@ class MysqlConnector:
             return self._connect_with_tls(connect, tls)
         if tls.mode == "prefer" and self._is_recent_pymysql:
             return self._connect_with_tls_if_offered(connect)
+
         return connect(ssl_disabled=True) if driver == "pymysql" else connect()
 
     def _connect_with_tls(self, connect: Callable[..., Any], tls: Tls) -> Any:
         driver = self._dialect.driver
         if driver == "asyncmy" or self._is_recent_pymysql:
             return connect(ssl=self._get_context(tls))
+
         if tls.mode != "require":
             raise ConfigError(
                 f"The installed {driver} would log in without TLS if the server offered none, although the TLS mode "
                 f"is {MYSQL_MODES[tls.mode]}.",
                 fix="Use mysql+asyncmy://, or mysql+pymysql:// with PyMySQL 1.2 or newer.",
             )
+
         connection = connect(ssl=self._get_context(tls))
         if not getattr(self._dialect.get_driver_connection(connection), "server_capabilities", 0) & _CLIENT_SSL:
             connection.close()
             raise self._error(_SSL_CONNECTION_ERROR, "SSL is required but the server doesn't support it")
+
         return connection
 
     def _connect_with_tls_if_offered(self, connect: Callable[..., Any]) -> Any:
@@ -133,11 +137,13 @@ class MysqlConnector:
             except self._error as error:
                 if error.args[0] != _SSL_CONNECTION_ERROR:
                     raise
+
         try:
             connection = connect(ssl_disabled=True)
         except self._error:
             self._server_lacks_tls = False
             raise
+
         self._server_lacks_tls = True
         return connection
 
@@ -170,9 +176,11 @@ def read_connection_tls(connection: Connection) -> Tls | None:
             or (name, value) == ("channel_binding", "require")
         }
         return Tls(options.pop("sslmode", "prefer"), options)
+
     credentials = resolve_credentials(engine, get_pool_entry(connection))
     if isinstance(credentials, Mapping):
         return read_mysql_tls({**engine.dialect.create_connect_args(engine.url)[1], **credentials}, engine.driver)
+
     # The engine's creator or one of its listeners returned an open connection instead of connect arguments.
     with closing(credentials):
         return None
@@ -196,11 +204,14 @@ def read_mysql_tls(parameters: Mapping[str, Any], driver: str) -> Tls:
     if isinstance(context := tls_options.get("ssl"), ssl.SSLContext):
         if len(tls_options) > 1:
             raise ConfigError("The database has an SSLContext and other TLS options.", fix="Pass only one of the two.")
+
         mode_without_hostname_check = "require" if context.verify_mode == ssl.CERT_NONE else "verify-ca"
         return Tls("verify-full" if context.check_hostname else mode_without_hostname_check, {"context": context})
+
     options = {name: value for name in _TEXT_OPTIONS if (value := tls_options.pop(name, None))}
     if "key" in options and "cert" not in options:
         raise ConfigError("The database's TLS options have a key but no certificate.", fix="Add ssl_cert.")
+
     enabled, disabled, verify_cert, verify_identity = (
         _read_flag(name, tls_options.pop(name, None)) for name in ("ssl", "disabled", "verify_cert", "verify_identity")
     )
@@ -210,6 +221,7 @@ def read_mysql_tls(parameters: Mapping[str, Any], driver: str) -> Tls:
             f"The database's TLS option {unknown[0]!r} is not supported.",
             fix=f"Use ssl_mode and {', '.join(f'ssl_{name}' for name in _TEXT_OPTIONS)}, or pass an SSLContext as ssl.",
         )
+
     # Options other than ssl_mode imply a minimum mode. The stronger of that mode and ssl_mode applies.
     has_ca = "ca" in options or "capath" in options
     if verify_identity:
@@ -221,12 +233,14 @@ def read_mysql_tls(parameters: Mapping[str, Any], driver: str) -> Tls:
         implied_mode = "verify-ca"
     else:
         implied_mode = "require" if options or ssl_dict or enabled else "disable"
+
     mode = max(implied_mode, _read_mode(tls_options.get("mode")) or "disable", key=list(MYSQL_MODES).index)
     if explicit_mode in _MODES_WITHOUT_REQUIRED_TLS and mode not in _MODES_WITHOUT_REQUIRED_TLS:
         raise ConfigError(
             f"The database's options set TLS to {MYSQL_MODES[explicit_mode]}, but other options need TLS.",
             fix="Remove ssl_disabled and set ssl_mode to REQUIRED, VERIFY_CA or VERIFY_IDENTITY, or remove the others.",
         )
+
     return Tls(explicit_mode or "prefer") if mode in _MODES_WITHOUT_REQUIRED_TLS else Tls(mode, options)
 
 
@@ -256,11 +270,13 @@ def _read_option_file(parameters: Mapping[str, Any]) -> dict[str, Any]:
     name = parameters.get("read_default_file")
     if not name or not (path := Path(name).expanduser()).is_file():  # the drivers ignore a missing file, too
         return {}
+
     file = configparser.ConfigParser(allow_no_value=True, strict=False, interpolation=None, inline_comment_prefixes="#")
     try:
         file.read_file(line.strip() for line in path.read_text().splitlines() if not line.startswith("!"))
     except configparser.Error:  # its message quotes the line, which may hold a password
         raise ConfigError(f"{path} is not a valid MySQL option file.", fix="Correct read_default_file.") from None
+
     return {
         option.replace("-", "_").removeprefix("ssl_"): True if value is None else value.strip("'\"")
         for group in ("client", parameters.get("read_default_group", "client"))
@@ -274,6 +290,7 @@ def _build_ssl_context(tls: Tls) -> ssl.SSLContext:
     options = tls.options
     if isinstance(supplied_context := options.get("context"), ssl.SSLContext):
         return supplied_context
+
     if tls.mode == "require":
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
@@ -281,10 +298,12 @@ def _build_ssl_context(tls: Tls) -> ssl.SSLContext:
         context = ssl.create_default_context(cafile=options.get("ca"), capath=options.get("capath"))
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python 3.13 would reject the certificates that MySQL makes
         context.check_hostname = tls.mode == "verify-full"
+
     if "cert" in options:
         context.load_cert_chain(options["cert"], options.get("key"), options.get("password", ""))
     if "cipher" in options:
         context.set_ciphers(options["cipher"])
+
     return context
 
 
@@ -294,10 +313,12 @@ def _mysqlclient_arguments(tls: Tls, major_version: int) -> dict[str, Any]:
         raise ConfigError(
             "mysqlclient supports neither an SSLContext nor a key's password.", fix="Use mysql+pymysql://."
         )
+
     if tls.mode == "prefer":
         return arguments
     if major_version >= 2:
         return arguments | {"ssl_mode": MYSQL_MODES[tls.mode]}
+
     raise ConfigError("mysqlclient 1.x cannot enforce TLS options.", fix="Upgrade to mysqlclient 2, or use PyMySQL.")
 
 

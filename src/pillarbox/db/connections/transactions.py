@@ -76,6 +76,7 @@ class Transactions:
             raise UsedAfterForkError(
                 "A database connection pool that was created before os.fork() is being used in the child process."
             )
+
         has_used_reconnect_retry = False
         for failures in range(self._tries):
             try:
@@ -85,16 +86,21 @@ class Transactions:
                 may_be_disconnected = kind in (ErrorKind.UNAVAILABLE, ErrorKind.UNKNOWN)
                 if (may_be_disconnected or kind is ErrorKind.READ_ONLY) and dialect_of(self._engine).has_server:
                     self._engine.dispose()  # After a failover, the pooled connections still lead to the old server.
+
                 should_retry = kind is ErrorKind.LOCK_CONFLICT or (may_be_disconnected and not has_used_reconnect_retry)
                 has_used_reconnect_retry |= may_be_disconnected
                 if not should_retry or failures + 1 == self._tries:
                     raise translate_error(error, self._engine.url) from error
+
                 log.debug("retrying a transaction (%s): %s", kind.name, error)
             except RuntimeError as error:
                 if "cryptography" not in str(error):  # PyMySQL raises this if a login needs that package.
                     raise
+
                 raise translate_error(error, self._engine.url) from error
+
             self._sleep(_FIRST_DELAY * 2**failures * (0.5 + self._jitter()))
+
         raise AssertionError("the last attempt returns or raises")
 
 

@@ -231,8 +231,10 @@ class Dialect(ABC):
             rows = fetch(connection, sql) if sql else []
         except exc.DBAPIError:  # MySQL and MariaDB require the PROCESS privilege.
             rows = []
+
         if not rows:
             return "a transaction of another session"
+
         session_id, user, host, seconds = rows[0]
         return f"the transaction of session {session_id} ({user} from {host}), which has been silent for {seconds} s"
 

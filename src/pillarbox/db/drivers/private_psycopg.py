@@ -53,6 +53,7 @@ class RelayConnection(psycopg.Connection[Any]):
                 if not ready and time.monotonic() > deadline:
                     self.pgconn.finish()  # The protocol's state is unknown, so the connection must not be reused.
                     raise psycopg.OperationalError(f"no answer from the server within {self.response_timeout:g} s")
+
                 wait_for = exchange.send(ready)
         except StopIteration as finished:
             result: T = finished.value
@@ -70,11 +71,13 @@ def add_timeout(connection: Any, response_timeout: float) -> None:
     """Make a psycopg connection that the application has opened a `RelayConnection`."""
     while hasattr(connection, "__wrapped__"):  # ddtrace and New Relic return a proxy.
         connection = connection.__wrapped__
+
     if not isinstance(connection, psycopg.Connection):
         raise ConfigError(
             f"The engine's creator returned a {type(connection).__name__}, on which Pillarbox cannot set a timeout.",
             fix="Return a psycopg.Connection, or a proxy that has one as its __wrapped__ attribute.",
         )
+
     connection.__class__ = _extend_class(type(connection))  # type: ignore[arg-type]
     connection.response_timeout = response_timeout  # type: ignore[attr-defined]
 
@@ -94,6 +97,7 @@ def binary_rows(connection: Connection) -> Iterator[None]:
     if not isinstance(driver_connection, RelayConnection):
         yield
         return
+
     driver_connection.binary_rows = True
     try:
         yield

@@ -68,6 +68,7 @@ def _replace_table_operations(context: AutogenContext, upgrade: UpgradeOps, _sch
         parts_by_revision: dict[int, list[Part]] = {}
         for part in parts:
             parts_by_revision.setdefault(read_revision(context.connection, part, naming), []).append(part)
+
         for current, outdated_parts in parts_by_revision.items():
             if current < latest_revision():
                 upgrade.ops.append(InstallOperation(installation, outdated_parts, current))

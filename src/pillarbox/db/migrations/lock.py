@@ -58,10 +58,13 @@ def migration_lock(target: MigrationTarget, timeout: float, parts: Sequence[Part
     namings = [Naming(prefix) for prefix in sorted(prefixes)]
     with ExitStack() as stack:
         if isinstance(target.database, Engine):
-            connection, locks = stack.enter_context(target.database.connect()), _LOCK_IN_NEW_TRANSACTION
+            connection = stack.enter_context(target.database.connect())
+            locks = _LOCK_IN_NEW_TRANSACTION
         else:
-            connection, locks = target.database, _LOCK_IN_CALLERS_TRANSACTION
+            connection = target.database
+            locks = _LOCK_IN_CALLERS_TRANSACTION
             stack.enter_context(temporary_naming(connection, target.naming))
+
         stack.enter_context(_without_schema_translation(connection))
         stack.enter_context(locks[dialect_of(connection)](connection, timeout, namings))
         yield connection
@@ -130,16 +133,19 @@ def _lock_mysql(connection: Connection, timeout: float, namings: Sequence[Naming
     settings = MYSQL_TIMEOUTS | {"sql_safe_updates": 0}  # It rejects updates without a key in the WHERE clause.
     with connection.begin():
         previous = connection.exec_driver_sql("SELECT " + ", ".join(f"@@{name}" for name in settings)).one()
+
     try:
         with connection.begin():  # Migrations also write rows, which must commit before the lock is released.
             for lock_name in lock_names:
                 if connection.scalar(text(f"SELECT GET_LOCK({lock_name}, {max(1, round(timeout))})")) != 1:
                     raise _migration_in_progress_error(timeout)
+
             _set_variables(connection, settings)
             yield
     except DBAPIError as error:
         if classify_error(error) is not ErrorKind.LOCK_CONFLICT:
             raise
+
         raise tables_in_use_error("the tables", timeout) from error
     finally:
         with connection.begin():
@@ -178,9 +184,11 @@ def _begin_sqlite_if_needed(connection: Connection, timeout: float, namings: Seq
         except DBAPIError as error:
             if classify_error(error) is not ErrorKind.LOCK_CONFLICT:
                 raise
+
             raise _migration_in_progress_error(timeout) from error
         finally:
             connection.exec_driver_sql(f"PRAGMA busy_timeout = {previous_timeout}")
+
     yield
 
 

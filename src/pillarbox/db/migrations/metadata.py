@@ -77,6 +77,7 @@ def tables(metadata: MetaData, parts: Sequence[Part] = PARTS, *, table_prefix: s
     for existing in find_installations(metadata):
         if (existing.naming.prefix, existing.naming.schema) == (table_prefix, schema):
             new_parts = [part for part in new_parts if part not in existing.parts]
+
     if not new_parts:
         return
 

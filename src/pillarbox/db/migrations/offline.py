@@ -58,7 +58,9 @@ def ddl(
     """
     if dialect_name not in DIALECTS:
         raise InvalidUrlError(f"Pillarbox has no tables for {dialect_name!r}, only for {', '.join(DIALECTS)}.")
-    dialect, naming = dialect_of(dialect_name), Naming(table_prefix, schema)
+
+    dialect = dialect_of(dialect_name)
+    naming = Naming(table_prefix, schema)
     revision = scripts.latest_revision() if revision is None else revision
     scripts.check_revisions(since, revision)
     check_supports_schema(dialect, schema)
@@ -78,6 +80,7 @@ def ddl(
         statements = _with_postgres_setting("search_path", f"quote_ident('{schema}')", statements)
     if not in_transaction:  # MySQL needs COMMIT too, because the client may have turned off autocommit.
         statements = ["BEGIN", *statements, "COMMIT"] if dialect.has_transactional_ddl else [*statements, "COMMIT"]
+
     return naming("\n".join([title, *(f"{statement};\n" for statement in statements)]))
 
 

@@ -40,11 +40,14 @@ def find_outdated_tables(connection: Connection, part: Part) -> OutdatedTables |
     naming = naming_of(connection)
     if not has_table(connection, REVISION_TABLES[part]):
         return None
-    revision, needed = _select_revision(connection, part, naming), latest_revision()
+
+    revision = _select_revision(connection, part, naming)
+    needed = latest_revision()
     if revision >= needed:
         return None
     if revision == 0:  # A migration would not help if the rows are only hidden.
         check_row_security(connection, [REVISION_TABLES[part]], naming, include_tables_with_policies=True)
+
     url = mask_database_url(connection.engine.url)
     description = f"The {part} in {url} has revision {revision}, but this release needs revision {needed}."
     prefix_option = f" --table-prefix {naming.prefix}" if naming.prefix and part == "outbox" else ""

@@ -46,6 +46,7 @@ def check_revisions(since: int, revision: int) -> None:
             f"This release of Pillarbox has no revision {revision!r}. Its latest revision is {latest}.",
             fix="Correct the number, or upgrade Pillarbox.",
         )
+
     if since not in range(revision + 1):
         raise ConfigError(
             f"There is no migration from revision {since!r} to revision {revision}.",

@@ -25,13 +25,17 @@ def choose_schema(connection: Connection, part: Part, requested: str = "") -> st
     """
     if dialect_of(connection) is not POSTGRES:
         return ""
+
     if requested:
         if not connection.scalar(text("SELECT 1 FROM pg_namespace WHERE nspname = :name"), {"name": requested}):
             fix = f"Run `CREATE SCHEMA {requested}`, or correct the name."
             raise ConfigError(f"There is no schema {requested!r}.", fix=fix)
+
         return requested
+
     if schema := _find_schema(connection, part):
         return schema
+
     other_part: Part = "inbox" if part == "outbox" else "outbox"
     schema = _find_schema(connection, other_part) or connection.scalar(text("SELECT current_schema()"))
     if schema is None:
@@ -39,8 +43,10 @@ def choose_schema(connection: Connection, part: Part, requested: str = "") -> st
             "No schema in the search_path exists and is accessible to this user.",
             fix="Create the schema and grant USAGE on it, or correct the search_path.",
         )
+
     if schema == "public":
         _check_not_installed_elsewhere(connection, part)
+
     return schema
 
 

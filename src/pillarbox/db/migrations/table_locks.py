@@ -66,6 +66,7 @@ def lock_postgres_tables(connection: Connection, names: Sequence[str], timeout: 
     tables = ", ".join(connection.scalars(text(SELECT_TABLES.format(names=":names")), {"names": list(names)}))
     if not tables:
         return
+
     wait_ms = int(connection.execute(text(SELECT_WAIT_MS)).scalar_one())
     if connection.scalar(text(BLOCKS_WRITERS)):
         _poll_for_locks(connection, tables, read_deadline(connection) or time.monotonic() + wait_ms / 1000)
@@ -92,6 +93,7 @@ def _poll_for_locks(connection: Connection, tables: str, deadline: float) -> Non
                 fix="Try again, or give each call of install() its own transaction. In Alembic, give each call its own "
                 "migration and set transaction_per_migration=True.",
             )
+
         time.sleep(_POLL_SECONDS)
 
 

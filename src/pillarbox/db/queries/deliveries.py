@@ -81,6 +81,7 @@ class DeliveryState(NamedTuple):
             states.append(EventState("ERASED"))
         elif not (self.consumers_checked or self.has_failed_in_consumer):
             states.append(EventState("UNCHECKED"))
+
         ranks = {code: rank for rank, code in enumerate(STATE_NAMES)}
         return sorted(states, key=lambda state: ranks.get(state.code, 0)) or [EventState("SENT")]
 
@@ -104,6 +105,7 @@ def add_consumer_states(
         here = [state for state in by_event[delivery.event.event_id] if _belongs_to(state, delivery)]
         if delivery.event.is_erased:  # A consumer also writes an inbox record when it skips an erased event.
             here = [state for state in here if state.code != "HANDLED"]
+
         return delivery._replace(
             in_consumers=tuple(dict.fromkeys(EventState(row.code, row.consumer) for row in here)),
             consumer_errors=tuple(dict.fromkeys(row.error for row in here if row.error)),
@@ -138,7 +140,8 @@ def read_deliveries(connection: Connection, events: Sequence[EventRow]) -> list[
 
 def find_orphans_in_window(connection: Connection, window: range) -> list[DeliveryState]:
     """Return the orphans among the events whose row IDs are in `window`."""
-    event, receipt = outbox_event.c, outbox_receipt.c
+    event = outbox_event.c
+    receipt = outbox_receipt.c
     # The query excludes the common case: an event with a single destination and a receipt.
     has_more_destinations = event.more_destinations.is_not(None)
     query = (
@@ -194,7 +197,9 @@ def _select_delivery_rows(row_ids: Sequence[int], partitions: int) -> Any:
     def matches(column: ColumnElement[int]) -> ColumnElement[bool]:
         return in_range(column, row_ids) if isinstance(row_ids, range) else column.in_(row_ids)
 
-    parked, receipt, ready = outbox_parked.c, outbox_receipt.c, outbox_ready.c
+    parked = outbox_parked.c
+    receipt = outbox_receipt.c
+    ready = outbox_ready.c
     receipt_columns = (receipt.relay, receipt.broker_partition, receipt.broker_offset)
     no_receipt = (type_coerce(null(), column.type).label(column.name) for column in receipt_columns)
     parked_rows = select(

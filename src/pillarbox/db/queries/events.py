@@ -140,15 +140,18 @@ def search_window(
     if criteria.search_term is not None:
         columns = (_event.event_key, _event.aggregate_id, _event.event_type)
         query = query.where(or_(*(column == criteria.search_term for column in columns)))
+
     if criteria.except_key is not None:
         query = query.where(_event.event_key.is_distinct_from(criteria.except_key))
     if criteria.since is not None:
         query = query.where(_event.recorded_at >= criteria.since.astimezone(UTC))
     if criteria.until is not None:
         query = query.where(_event.recorded_at <= criteria.until.astimezone(UTC))
+
     query = with_index(query, outbox_event).order_by(_event.id if ascending else _event.id.desc()).limit(limit)
     if criteria.error is None:
         return _fetch_events(connection, query.where(_in_window(_event.id, window)))
+
     # Use two queries instead of a join. With a join, PostgreSQL would scan all events to avoid a sort.
     failed_ids = sorted(_find_row_ids_with_error(connection, criteria.error, window), reverse=not ascending)
     queries = (query.where(_event.id.in_(chunk)) for chunk in chunked(failed_ids, 500))
@@ -223,7 +226,8 @@ def row_ids_between(connection: Connection, since: datetime | None, until: datet
 
 def _bisect_by_time(connection: Connection, timestamp: datetime, row_ids: range) -> int:
     """Return the row ID of the first event added at or after `timestamp`. Ten million events take 24 lookups."""
-    low, high = row_ids.start, row_ids.stop
+    low = row_ids.start
+    high = row_ids.stop
     while low < high:
         middle = (low + high) // 2
         id_and_time = read_first_event_from(connection, middle)
@@ -231,6 +235,7 @@ def _bisect_by_time(connection: Connection, timestamp: datetime, row_ids: range)
             low = id_and_time[0] + 1
         else:
             high = middle
+
     return low
 
 

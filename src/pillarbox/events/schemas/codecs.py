@@ -73,6 +73,7 @@ class SchemaRegistry:
                 f"The schema registry's URL or config is invalid: {error}.",
                 fix="Pass a URL such as https://registry:8081, and settings of confluent-kafka's SchemaRegistryClient.",
             ) from None
+
         self._lookups = SchemaLookups(self._get_client)
         self._prefixes: dict[type, bytes] = {}
 
@@ -98,6 +99,7 @@ class SchemaRegistry:
                     fix="Pass classes that have @event_type(..., codec=AvroCodec(schema, registry)) or a "
                     "ProtobufCodec(registry).",
                 )
+
             subject = codec._get_subject(cls)
             try:
                 self._prefixes[cls] = codec._fetch_prefix(cls, self._get_client(), subject, register, normalize)
@@ -170,6 +172,7 @@ class AvroCodec:
             parsed = parse_schema(json.loads(text))
             if not isinstance(parsed, dict) or parsed["type"] != "record":
                 raise ValueError("it does not describe a record")
+
             self._schema = Schema(text, "AVRO")
             self._serialize = AvroSerializer(lookups, self._schema, conf=offline, rule_registry=no_rules)
             self._deserialize = AvroDeserializer(lookups, self._schema, rule_registry=no_rules)
@@ -178,6 +181,7 @@ class AvroCodec:
                 f"The Avro schema is invalid: {describe_error(error)}.",
                 fix='Pass a complete schema, such as {"type": "record", "name": "shop.OrderCreated", "fields": […]}.',
             ) from error
+
         self._subject: str = subject or parsed["name"]
 
     def encode(self, payload: Any) -> bytes:
@@ -284,11 +288,14 @@ class ProtobufCodec:
         if body.startswith(_MAGIC_BYTES):
             with _requires_extra():
                 from confluent_kafka.schema_registry.serde import SchemaId
+
             # The library would need minutes to read an endless integer.
             body = body[SchemaId("PROTOBUF").from_bytes(BytesIO(body[:_MAX_PREFIX_BYTES])).tell() :]
+
         message = cast("Any", into).FromString(body)
         if not message.IsInitialized():
             raise ValueError(f"it lacks the required fields {', '.join(message.FindInitializationErrors())}")
+
         return cast("T", message)
 
     def _get_subject(self, cls: Any) -> str:

@@ -29,6 +29,7 @@ def generate_schema(cls: Any, prefix: str, mode: SchemaMode) -> tuple[Schema, di
     def describe_model(model: Any) -> Schema:
         if not hasattr(model, "model_json_schema"):
             raise NotImplementedError  # msgspec then names the type in its error.
+
         models.append(model)
         model_prefix = f"{prefix}." if model is cls else f"{prefix}.{models.index(model)}."
         schema: Schema = model.model_json_schema(mode=mode, ref_template=f"{_REFERENCE}{model_prefix}{{model}}")
@@ -47,13 +48,16 @@ def _to_draft_7(schema: Any) -> Any:
         return [_to_draft_7(item) for item in schema]
     if not isinstance(schema, dict):
         return schema
+
     converted: Schema = {}
     for keyword, value in schema.items():
         if keyword in _SCHEMAS_BY_NAME:
             converted[keyword] = {name: _to_draft_7(item) for name, item in value.items()}
         elif keyword != "discriminator":  # The libraries use OpenAPI's form. Each member's tag identifies it anyway.
             converted[keyword] = value if keyword in _LITERAL_VALUES else _to_draft_7(value)
+
     if "prefixItems" in converted:
         converted["additionalItems"] = converted.get("items", True)
         converted["items"] = converted.pop("prefixItems")
+
     return converted

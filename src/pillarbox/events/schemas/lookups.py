@@ -79,6 +79,7 @@ class SchemaLookups:
                 lookup = _Lookup(now + WAIT_SECONDS, now + ABANDON_SECONDS)
                 create_thread(target=self._run, args=(request, lookup), name="pillarbox-registry", daemon=True).start()
                 self._lookups[request] = lookup
+
             return self._lookups.get(request)
 
     def _wait_for(self, lookup: _Lookup) -> None:
@@ -99,10 +100,12 @@ class SchemaLookups:
             if not getattr(answer, "schema", answer).schema_str:
                 client.clear_caches()  # It would return the same response forever.
                 raise ValueError("the response contains no schema")
+
             self._answers[request] = answer
         except Exception as error:  # noqa: BLE001 - `_get` raises it. The client passes on the HTTP library's errors.
             lookup.problem = describe_error(error)
             lookup.expires_at = self._no_waiting_until = time.monotonic() + FAILURE_SECONDS
+
         lookup.finished.set()
 
 

@@ -60,6 +60,7 @@ def capture_events(signature: Signature) -> tuple[str, list[OutgoingEvent]]:
             raise ConfigError("The outbox supports only Celery's task protocol 2.", fix="Remove task_protocol.")
         if not isinstance(app.send_task, _SendTaskInterceptor):
             app.send_task = _SendTaskInterceptor(app)
+
     events: list[OutgoingEvent] = []
     token = _captured_events.set(events)
     try:
@@ -92,6 +93,7 @@ class _SendTaskInterceptor:
         events = _captured_events.get()
         if events is None:
             return self._send_task(*args, **options)
+
         event_id = self._ids.new()
         available_at = self._available_at(options.pop("countdown", None), options.pop("eta", None))
         # The task ID defaults to the event ID. A task ID that the caller chose is not used as the event ID, because it
@@ -103,10 +105,12 @@ class _SendTaskInterceptor:
         # get the caller's value, from the header. The RPC backend is an exception: it has to declare its reply queue.
         if not isinstance(self._app.backend, RPCBackend):
             options["ignore_result"] = True
+
         options.pop("connection", None)
         with self._app.producer_or_acquire(options.pop("producer", None)) as real_producer:
             producer = _CapturingProducer(real_producer)
             result = self._send_task(*args, producer=producer, **options)
+
         events.extend(OutgoingEvent(replace(event, id=event_id), to, available_at) for event, to in producer.captured)
         return result
 
@@ -129,11 +133,13 @@ class _CapturingProducer:
     def publish(self, body: object, *, headers: dict[str, Any], exchange: Any, **options: Any) -> None:
         if "task" not in headers:
             return  # drop Celery's "task-sent" monitoring event, because the task has not been sent yet
+
         try:
             content_type, encoding, serialized = serialization.dumps(body, options["serializer"])
             payload = serialized.encode(encoding) if isinstance(serialized, str) else serialized
             if options["compression"]:
                 payload, headers["compression"] = compression.compress(payload, options["compression"])
+
             properties = AmqpProperties(encoding, options.get("priority"), options.get("reply_to"), headers)
             event_headers = properties.as_header()
         except (EncodeError, TypeError) as error:
@@ -141,9 +147,11 @@ class _CapturingProducer:
                 f"The arguments of {headers['task']} cannot be serialized as {options['serializer']}: {error}.",
                 fix="Pass IDs and plain values, not objects.",
             ) from error
+
         event_headers[CORRELATION_ID] = options[CORRELATION_ID]
         if queue_names := [entity.name for entity in options["declare"] or () if isinstance(entity, Queue)]:
             event_headers[QUEUE_HEADER] = queue_names[0]
+
         event = Event(payload, type=headers["task"], content_type=content_type, headers=event_headers)
         self.captured.append((event, Exchange(getattr(exchange, "name", exchange), options["routing_key"] or "")))
 
@@ -255,6 +263,7 @@ class CeleryPublisher(Publisher):
         outcomes = self._publisher.publish(messages, unordered)
         if self._events is None or any(map(is_interrupted, outcomes)):  # The relay must first find the cause.
             return outcomes
+
         # The relay sees the two brokers as one. If one of them is down, report an outage of the destination, so that
         # the relay pauses only the affected destinations and keeps publishing to the other broker.
         return [
@@ -319,6 +328,7 @@ class _TaskPublisher(Publisher):
     def open(self) -> None:
         if self._connection is not None:
             return
+
         timeout_options = ("socket_timeout", "socket_connect_timeout", "read_timeout", "write_timeout")  # Redis, AMQP
         options = {"confirm_publish": True, "max_retries": 0, **dict.fromkeys(timeout_options, self._timeout)}
         connection = self._app.connection_for_write(connect_timeout=self._timeout, transport_options=options)
@@ -338,12 +348,14 @@ class _TaskPublisher(Publisher):
         if not _is_task(message):
             reason = "the event is not a Celery task; use CeleryPublisher(app, events=URL) to publish other events"
             return Rejected(reason, scope="event", certain=True)
+
         headers = json.loads(message.headers or "{}")
         properties = AmqpProperties.read(headers[PROPERTIES])
         try:
             declare = [self._app.amqp.queues[headers[QUEUE_HEADER]]] if QUEUE_HEADER in headers else []
         except KeyError as error:
             return Rejected(f"task_queues has no queue {error}", scope="route")
+
         self.open()
         connection_errors = (OSError, *self._connection.connection_errors)
         try:
@@ -365,9 +377,11 @@ class _TaskPublisher(Publisher):
             self.close()
             if isinstance(error, connection_errors):
                 raise
+
             # For example, the broker is out of memory or read-only. The scope tells the relay that the error affects
             # every message with this exchange and routing key.
             return Rejected(f"{type(error).__name__}: {error}", scope="route", cause=_cause_of(error))
+
         return Confirmed()
 
 

@@ -117,6 +117,7 @@ def delay(session: Target | AsyncTarget, task: Task | Signature, /, *args: Any, 
             sync_session = sync_session()
         if isinstance(sync_session, Session) and not sync_session.in_transaction():
             sync_session.begin()  # an eager task runs after the commit, so there must be a transaction
+
         return submit(
             signature,
             lambda outgoing: outbox.add(sync_session, outgoing.event, outgoing.to, available_at=outgoing.available_at),
@@ -133,9 +134,12 @@ def make_signature(task: Task | Signature, args: tuple[Any, ...], kwargs: dict[s
             raise InvalidEventError(
                 f"delay() takes a {task.subtask_type} without arguments.", fix="Pass the arguments to its tasks."
             )
+
         return task.clone(args, kwargs)
+
     if isinstance(task, Task):
         return task.signature(args, kwargs)
+
     raise InvalidEventError(
         f"delay() takes a task or a signature, got {type(task).__name__}.",
         fix="Pass the task without calling it, or app.signature('task.name').",
@@ -148,22 +152,27 @@ def submit(
     """Store a task call with ``add``, or schedule an eager call with ``on_commit``. Return the task's ID."""
     for nested in walk_signatures(signature):
         _check_task_class(nested)
+
     if signature.app.conf.task_always_eager:
         task_id: str = signature.freeze().id
         for nested in walk_signatures(signature):
             if nested.subtask_type == "chain":
                 # If the chain kept its ID, all of its steps would share that ID, and @once would skip the later ones.
                 nested.options.pop("task_id", None)
+
         on_commit(signature.apply_async)
         return task_id
+
     task_id, events = capture_events(signature)
     if not events and not signature.subtask_type:
         raise ConfigError(
             f"The apply_async() of {signature.task} returned without sending the task, so nothing was stored.",
             fix=_USE_A_PLAIN_TASK,
         )
+
     for event in events:
         add(event)
+
     return task_id
 
 
@@ -176,6 +185,7 @@ def _check_task_class(signature: Signature) -> None:
     task = signature.app.tasks.get(signature.task)
     if task is None or getattr(task, "pillarbox_rollback_safe", False):
         return
+
     owner = next(base for base in type(task).__mro__ if "apply_async" in vars(base))
     if owner is not Task:
         raise ConfigError(
@@ -235,12 +245,14 @@ def run_once(consumer: str, transaction: InboxTransaction, work: Callable[[], An
     if not task or task.request.called_directly or task.request.id in (None, _running_once_task_id.get()):
         with transaction([]):
             return work()
+
     if not (task.request.is_eager or (task.acks_late and task.reject_on_worker_lost)):
         warnings.warn(
             f"{task.name} will be lost if its worker crashes. Set task_acks_late and task_reject_on_worker_lost.",
             PillarboxWarning,
             stacklevel=1,
         )
+
     task_errors: list[Exception] = []
 
     def run_and_record_errors() -> Any:
@@ -258,6 +270,7 @@ def run_once(consumer: str, transaction: InboxTransaction, work: Callable[[], An
     except Exception as error:
         if error in task_errors or task.request.is_eager or not _is_transient(task, error):
             raise
+
         # The inbox insert or the commit failed, outside the task's code. Celery would discard the failed task, so
         # send it again, without counting a retry.
         task.signature_from_request(countdown=DATABASE_RETRY_SECONDS, retries=task.request.retries).apply_async()
@@ -280,15 +293,19 @@ def _run_unless_duplicate(task: Task, consumer: str, transaction: InboxTransacti
             result = work()
             if isinstance(result, Retry):  # The task returned self.retry(throw=False). Raise it to roll back.
                 raise result
+
             _back_up_result(task, backup_id, result)
             return result
+
     # The inbox already contained the task ID, so this call is a duplicate.
     if not _backend_stores_results(task):
         return None
+
     if task.backend.get_state(task.request.id) == states.SUCCESS:
         # Celery stores SUCCESS only after it has sent the task's callbacks and the next task of its chain.
         # Ignore prevents Celery from sending them again.
         raise Ignore
+
     return task.backend.get_result(backup_id)
 
 
@@ -301,6 +318,7 @@ def _back_up_result(task: Task, backup_id: str, result: Any) -> None:
     request = task.request
     if result is None or request.is_eager:
         return
+
     follow_ups = [*(request.chain or ())[-1:], *(request.callbacks or ()), request.chord]
     next_task_needs_result = any(follow_up and not follow_up.get("immutable") for follow_up in follow_ups)
     if _backend_stores_results(task):

@@ -33,6 +33,7 @@ class PillarboxConfig(AppConfig):
         connection_created.connect(outbox.install_mysql_guard)
         for connection in connections.all(initialized_only=True):
             outbox.install_mysql_guard(connection)
+
         request_started.connect(relays.start_on_request)
         setting_changed.connect(_clear_settings_cache)
         post_migrate.connect(_install_if_migrations_disabled, sender=self)
@@ -61,11 +62,13 @@ def _use_relay_search_path(connection: Connection) -> Iterator[None]:
     if connection.dialect.name != "postgresql":
         yield
         return
+
     search_path = connection.scalar(text("SHOW search_path"))
     restore = text("SELECT set_config('search_path', :path, true)").bindparams(path=search_path)
     connection.execute(text("SET LOCAL search_path TO DEFAULT"))
     if connection.scalar(text("SELECT current_schema()")) is None:
         connection.execute(restore)
+
     yield
     connection.execute(restore)
 

@@ -125,13 +125,17 @@ def _inbox_transaction(consumer: str, alias: str, ids: list[str]) -> Iterator[li
     with records.report_partial_commit(lambda: borrow_connection(alias)), transaction.atomic(alias):
         with borrow_connection(alias) as connection:
             records.start(connection)
+
         yield records.new_ids
         if connections[alias].needs_rollback:  # Django would roll back without an error.
             raise HandlerEndedTransactionError(
                 "The task returned, but its transaction was broken or closed.",
                 fix="Catch database errors around an inner transaction.atomic(), and leave the connection open.",
             )
+
         with borrow_connection(alias) as connection:
             records.finish(connection)
+
         faultpoints.reach("consumer.after-handler")
+
     faultpoints.reach("consumer.after-commit")

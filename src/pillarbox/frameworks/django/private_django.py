@@ -21,9 +21,11 @@ def use_begin_mode(db: Any, mode: str | None) -> Iterator[None]:
     if mode is None:
         yield
         return
+
     # Django has no option for a single transaction, and `transaction_mode` does not exist before Django 5.1.
     with private_api("Django", "take SQLite's write lock before a handler runs"):
         _ = db._start_transaction_under_autocommit
+
     db._start_transaction_under_autocommit = lambda: db.cursor().execute(f"BEGIN {mode}")
     try:
         yield

@@ -114,19 +114,23 @@ class TaskBackend(BaseTaskBackend):
                 f"The name {task.module_path} does not refer to this task, so a consumer could not run it.",
                 fix="Declare it at the top level of a module, with @task as the outermost decorator.",
             )
+
         result = create_result(task, "", args, kwargs, timezone.now())  # This converts the arguments to JSON data.
         is_moved = (declared.backend, declared.queue_name) != (self.alias, task.queue_name)
         signature = create_signer(self.alias, task.queue_name).sign(task.module_path) if is_moved else ""
         event = Event(TaskCall(task.module_path, result.args, result.kwargs, signature))
-        due, using = task.run_after, self.options.get("DATABASE")
+        due = task.run_after
+        using = self.options.get("DATABASE")
         if due is not None and timezone.is_naive(due):  # Django allows this if USE_TZ is False.
             due = timezone.make_aware(due, timezone.get_default_timezone())
+
         try:
             with nullcontext() if find_atomic_aliases() else transaction.atomic(conf.resolve_alias(using)):
                 queued = outbox.add(event, name_destination(self.alias, task.queue_name), using=using, available_at=due)
         except (NoTransactionError, EngineMismatchError) as error:
             error.fix = 'Use a backend in TASKS whose "OPTIONS": {"DATABASE": …} is the database of your data.'
             raise
+
         result = replace(result, id=queued.id)
         signals.task_enqueued.send(type(self), task_result=result)
         return result

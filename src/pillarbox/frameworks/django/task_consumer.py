@@ -122,6 +122,7 @@ class TaskConsumer(Consumer):
         call = event.payload
         if (declared := find_task(call.task)) is None:
             raise UnknownTaskError(call.task)
+
         if (declared.backend, declared.queue_name) != (self._backend, self._queue) and not self._is_signed(call):
             raise DeserializationError(
                 f"The task {call.task!r} is declared for the queue {declared.queue_name!r} of the backend "
@@ -129,8 +130,10 @@ class TaskConsumer(Consumer):
                 fix="If you changed the task's queue, enqueue the call again. If it was enqueued with task.using(), "
                 "give this process the same SECRET_KEY and replay it. Otherwise, find out who published the message.",
             )
+
         task = declared.using(priority=0, queue_name=self._queue, backend=self._backend)
-        sender, now = type(task.get_backend()), timezone.now()
+        sender = type(task.get_backend())
+        now = timezone.now()
         result = replace(
             create_result(task, event.id, call.args, call.kwargs, event.occurred_at),
             status=TaskResultStatus.RUNNING,
@@ -146,6 +149,7 @@ class TaskConsumer(Consumer):
         except Exception as error:
             if self._will_retry(error, event.attempt):
                 raise  # The task has not finished. Django logs and mails an error for each failed `task_finished`.
+
             failure = TaskError(
                 exception_class_path=f"{type(error).__module__}.{type(error).__qualname__}",
                 traceback=traceback.format_exc(),
@@ -153,6 +157,7 @@ class TaskConsumer(Consumer):
             result = replace(result, status=TaskResultStatus.FAILED, finished_at=timezone.now(), errors=[failure])
             signals.task_finished.send_robust(sender, task_result=result)  # A receiver must not hide the task's error.
             raise
+
         result = replace(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now())
         object.__setattr__(result, "_return_value", return_value)  # Django's own backends set it in the same way.
         send_finished = partial(signals.task_finished.send_robust, sender, task_result=result)

@@ -50,6 +50,7 @@ class DjangoRecorder(OutboxRecorder):
         for alias in {alias for alias, _ in rows}:
             with borrow_connection(alias) as connection:
                 stored |= {(alias, event_id) for event_id in find_stored_ids(ConnectionExecutor(connection), event_ids)}
+
         return super()._get_events() + [
             parse_stored_event(*row.message, row.more_destinations) for key, row in rows.items() if key in stored
         ]

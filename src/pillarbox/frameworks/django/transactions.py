@@ -44,6 +44,7 @@ def require_atomic(using: conf.Using, call_name: str) -> Any:
     db = connections[conf.resolve_alias(using)]
     if not is_atomic(db):
         raise _outside_atomic_error(db, call_name)
+
     # With transactions open on several databases, the caller must choose one. The business data may be in any of them,
     # even in a database without an outbox. Watching the SQL statements would not show where the data is written: the
     # write may come after this call, or be hidden in a SELECT that calls a function.
@@ -52,15 +53,18 @@ def require_atomic(using: conf.Using, call_name: str) -> Any:
             f"{call_name} is inside transactions on {' and '.join(aliases)}, which commit separately.",
             fix="Name the database that your data is written to: pass using=order, or using='alias'.",
         )
+
     if db.closed_in_transaction:
         raise SessionClosedError(
             f"The connection to {db.alias!r} was closed inside atomic().", fix="Close it after the block."
         )
+
     if db.needs_rollback:
         raise BrokenAtomicError(
             f"{call_name} is inside an atomic() block that an earlier error has broken, so it will be rolled back.",
             fix="Catch database errors around an inner transaction.atomic(), not inside it.",
         )
+
     return db
 
 
@@ -110,7 +114,8 @@ class _AtomicMixin(BorrowingMixin):
     alias: str
 
     def do_begin(self, pooled_connection: Any) -> None:
-        block, outermost = transaction.atomic(self.alias), not connections[self.alias].in_atomic_block
+        block = transaction.atomic(self.alias)
+        outermost = not connections[self.alias].in_atomic_block
         with (
             _unwrap_driver_errors(),
             use_begin_mode(connections[self.alias], pooled_connection.info.get(BEGIN_OPTION)),
@@ -131,6 +136,7 @@ def _exit_atomic(info: dict[str, Any], failure: type[Exception] | None) -> None:
     block, outermost = info.pop(_BLOCK_KEY, (None, False))
     if block is None:
         return
+
     try:
         block.__exit__(failure, None, None)
     finally:
@@ -164,6 +170,7 @@ def _get_or_create_engine(alias: str, url: URL, mixin: type[BorrowingMixin]) -> 
     attributes = {"alias": alias, "supports_statement_cache": True}
     if base.name == "sqlite":
         attributes["colspecs"] = base.colspecs | {DateTime: _ParsedDateTime}
+
     options = {"use_native_hstore": False} if base.name == "postgresql" else {}
     dialect = type(base.__name__, (mixin, base), attributes)(dbapi=base.import_dbapi(), **options)
 
@@ -172,7 +179,9 @@ def _get_or_create_engine(alias: str, url: URL, mixin: type[BorrowingMixin]) -> 
         with _unwrap_driver_errors():
             if db.connection is not None and not db.in_atomic_block and not db.is_usable():
                 db.close()
+
             db.cursor().close()  # Connects if necessary. Multi-tenant backends also set the search_path here.
+
         return db.connection
 
     engine = create_borrowing_engine(dialect, url, connect)

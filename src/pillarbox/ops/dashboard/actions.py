@@ -109,7 +109,9 @@ def _preview_findings(sources: Sources, query: Fields) -> Preview:
 
 
 def _acknowledge(sources: Sources, submission: Submission, resolved: bool = False) -> ActionResult:
-    cause, by, reason = submission.data[0], submission.by, submission.reason
+    cause = submission.data[0]
+    by = submission.by
+    reason = submission.reason
     sources.transactions.write(partial(acknowledge, cause=cause, by=by, reason=reason, resolved=resolved))
     return ActionResult(1)
 
@@ -142,7 +144,8 @@ def _select_failures(query: Fields) -> FailureFilter | list[str]:
 
 
 def _preview_failures(sources: Sources, query: Fields) -> Preview:
-    consumer, selection = query["consumer"] or None, _select_failures(query)
+    consumer = query["consumer"] or None
+    selection = _select_failures(query)
     preview = _get_database(sources, query["inbox"], consumer).read(
         lambda conn: previews.preview_failures(conn, selection, query["to"], query["why"], consumer)
     )
@@ -151,6 +154,7 @@ def _preview_failures(sources: Sources, query: Fields) -> Preview:
         ids: Any = snapshot.event_ids
     else:
         ids = [[*snapshot.row_ids], [*snapshot.destination_nos]]
+
     subject = " → ".join(filter(None, (query["id"] or query["type"], query["to"], consumer)))
     data = [query["inbox"], consumer, ids, [*snapshot.was_dead], snapshot.last_failed_at]
     context = {"failures": preview, "status": sources.status().result()}
@@ -160,7 +164,8 @@ def _preview_failures(sources: Sources, query: Fields) -> Preview:
 
 def _submitted_failures(sources: Sources, submission: Submission) -> tuple[Transactions, FailureSnapshot]:
     inbox, consumer, ids, was_dead, failed_at = submission.data
-    transactions, last_failed_at = _get_database(sources, inbox, consumer), datetime.fromisoformat(failed_at)
+    transactions = _get_database(sources, inbox, consumer)
+    last_failed_at = datetime.fromisoformat(failed_at)
     if consumer:
         return transactions, ConsumerSnapshot(consumer, ids, was_dead, last_failed_at)
     return transactions, RelayFailureSnapshot(ids[0], ids[1], was_dead, last_failed_at)
@@ -170,15 +175,19 @@ def _replay(sources: Sources, submission: Submission) -> ActionResult:
     transactions, snapshot = _submitted_failures(sources, submission)
     if len(snapshot) > 1 and not submission.form["first"]:
         return _change_failures("replay", sources, submission, rate=actions.REPLAY_RATE)
-    by, reason = submission.by, submission.reason
+
+    by = submission.by
+    reason = submission.reason
     replayed, unfinished = actions.replay_first(transactions, snapshot, CANARY_TIMEOUT, by=by, reason=reason)
     if not replayed:
         return ActionResult(0)
+
     is_consumer = isinstance(snapshot, ConsumerSnapshot)
     if unfinished is None:
         return ActionResult(1, "applied" if is_consumer else "confirmed")
     if unfinished.has_failed:
         return ActionResult(1, "handler_failed" if is_consumer else "failed_again", unfinished.error or "")
+
     return ActionResult(1, "unconfirmed")
 
 
@@ -196,6 +205,7 @@ def _preview_orphans(sources: Sources, query: Fields) -> Preview:
         orphans = [orphan for batch in batches for orphan in batch]
     else:
         orphans = previews.preview_orphans(sources.transactions)
+
     event_ids = [orphan.event.event_id for orphan in orphans]
     context = {
         "examples": orphans[: previews.MAX_EXAMPLES],
@@ -274,6 +284,7 @@ def _resume(sources: Sources, submission: Submission) -> ActionResult:
         pause = pauses.read_open(connection).get(name)
         if pause is None or pause.id not in pause_ids.values():
             return False
+
         return pauses.end(connection, name, by=submission.by, reason=submission.reason)
 
     ended = [_get_inbox(sources, database).transactions.write(end_unless_replaced) for database in pause_ids]
@@ -300,6 +311,7 @@ def _resolve(sources: Sources, submission: Submission) -> ActionResult:
     def resolve_unless_retried(connection: Connection) -> ActionResult:
         if effects.read_details(connection, effect_id).effect.attempts != attempts:
             return ActionResult(0)
+
         effects.resolve(connection, effect_id, decision, started=True)
         return ActionResult(1, detail=verdict)
 

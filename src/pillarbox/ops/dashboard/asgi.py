@@ -81,11 +81,13 @@ class Dashboard:
     ) -> None:
         if not callable(login):
             raise AuthenticationRequiredError("The dashboard's login must be a function.")
+
         self._login = login
         outboxes = outbox if isinstance(outbox, Mapping) else {DEFAULT_OUTBOX: outbox}
         if not outboxes or not all(re.fullmatch(OUTBOX_NAME_PATTERN, str(name)) for name in outboxes):
             fix = "Give each outbox a name of at most 20 lowercase letters, digits, hyphens and underscores."
             raise ConfigError(f"The outbox names {[*outboxes]} are not valid.", fix=fix)
+
         configs = {name: _load_config(outboxes[name], broker, table_prefix) for name in outboxes}
         self._adapter = AsgiAdapter(build_site(configs, options or DashboardOptions(), secret))
 
@@ -114,11 +116,13 @@ def _load_config(outbox: Application | Database | None, broker: str | None, tabl
         raise ConfigError("The dashboard's database is None.", fix="Pass your Pillarbox, an engine or a URL.")
     if not isinstance(outbox, Application):
         return Config(database=outbox, broker=broker, table_prefix=table_prefix)
+
     if broker or table_prefix:
         raise ConfigError(
             "The dashboard takes its broker and its table prefix from the application.",
             fix="Remove `broker` and `table_prefix` from Dashboard(...).",
         )
+
     return load_in_application(outbox._settings())
 
 
@@ -136,10 +140,12 @@ class AsgiAdapter:
         is_folder = not path or (isinstance(self.site, OutboxList) and path in self.site.sites)
         if last_segment and is_folder:  # Redirect /outbox to /outbox/, because the pages use relative links.
             return to_starlette(redirect(f"./{quote(last_segment, safe='%')}/"))
+
         try:
             body = await _read_body(request) if user and request.method == "POST" else b""
         except (TimeoutError, requests.ClientDisconnect):
             return to_starlette(Response(408))
+
         site_request = Request(
             request.method, path, scope["query_string"].decode(errors="replace"), request.headers, user, body
         )

@@ -145,7 +145,8 @@ def _read_delivery_entries(connection: Connection) -> Iterator[AuditEntry]:
     cut_off = rows[-1] if len(rows) == _MAX_REPLAY_ROWS else None
     for (by, action, reason, _), group in groupby(rows, lambda row: (*row[1:], f"{row.acted_at:%F %R}")):
         *newer, oldest = group
-        at, is_partial = clock.aware(oldest.acted_at), oldest is cut_off
+        at = clock.aware(oldest.acted_at)
+        is_partial = oldest is cut_off
         yield AuditEntry(at, by, action, "", reason, len(newer) + 1, is_partial=is_partial)
 
 
@@ -160,7 +161,8 @@ def _read_parked_entries(connection: Connection) -> Iterator[AuditEntry]:
     for (by, action, consumer, reason, _), group in groupby(rows, lambda row: (*row[1:], f"{row.acted_at:%F %R}")):
         *newer, oldest = group
         if action not in ("erase", "rename"):
-            at, is_partial = clock.aware(oldest.acted_at), oldest is cut_off
+            at = clock.aware(oldest.acted_at)
+            is_partial = oldest is cut_off
             yield AuditEntry(at, by, action, consumer, reason, len(newer) + 1, is_partial=is_partial)
 
 

@@ -76,6 +76,7 @@ class CachedQuery(Generic[T]):
         except Exception as error:
             log.exception("a dashboard query failed")
             self._result = QueryResult(error=f"{type(error).__name__}: see the log of this process.")
+
         self.fresh_until = time.monotonic() + cache_seconds
         self._usable_until = self.fresh_until + _STALE_SECONDS
         self.idle.set()
@@ -99,11 +100,13 @@ class QueryCache:
             query = self._queries[key] = self._queries.pop(key, CachedQuery())  # Move the key to the end (newest).
             if len(self._queries) > _MAX_ENTRIES:
                 del self._queries[next(iter(self._queries))]
+
             self._running = [running for running in self._running if not running.idle.is_set()]
             needs_refresh = query.idle.is_set() and time.monotonic() > query.fresh_until
             if needs_refresh and len(self._running) < self._max_running:
                 self._running.append(query)
                 query.start(read, CACHE_SECONDS if cache_seconds is None else cache_seconds)
+
             return query
 
     def clear(self) -> None:

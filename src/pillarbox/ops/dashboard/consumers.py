@@ -39,6 +39,7 @@ def read_inbox_facts(connection: Connection, *, optional: bool) -> InboxFacts:
     consumers = inbox.list_consumers(connection, optional=optional)
     if consumers is None:
         return InboxFacts()
+
     now = clock.read(connection)
     find_effects = partial(in_doubt, connection, include_retried=False)
     # A call that is still in the state "started" after MAX_CALL_DURATION is assumed to have been interrupted.

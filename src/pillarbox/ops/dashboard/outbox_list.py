@@ -38,9 +38,11 @@ class OutboxList:
             return self.sites[name].handle(replace(request, path=screen))
         if request.user is None or request.path in static_files():
             return self._root.handle(request)
+
         try:
             if request.path or request.method not in ("GET", "HEAD"):
                 raise HttpError(404, NOT_FOUND)
+
             return self._list_outboxes(request, Fields.parse(request.query))
         except HttpError as error:
             return self._root.render(request, "error", error.status, message=error.message, detail="", is_list=True)

@@ -92,11 +92,15 @@ class ConsumerRow:
 
 def build_history(status: Status) -> History:
     """Build graphs with one point for each completed minute, and one for the current time."""
-    facts, stats_by_minute, sent, dead = status.facts, defaultdict(list), Counter[datetime](), Counter[datetime]()
+    facts = status.facts
+    stats_by_minute = defaultdict(list)
+    sent = Counter[datetime]()
+    dead = Counter[datetime]()
     for row in facts.stats:
         stats_by_minute[row.at].append(row)
         sent[row.at] += row.sent
         dead[row.at] += row.dead
+
     handled, failed = _count_handler_outcomes(facts)
     problem_since = next((finding.since for finding in status.findings if finding.since), None)
     minute_count = min(60, max(5, int(max(map(facts.age, [*stats_by_minute, *handled, problem_since])) // 60) + 1))
@@ -156,13 +160,15 @@ def _current_rate(counts: Counter[datetime], now: datetime) -> float:
 
 def _count_handler_outcomes(facts: Facts) -> tuple[Counter[datetime], Counter[datetime]]:
     """Return the applied events and the failed attempts of all consumers, by minute."""
-    handled, failed = Counter[datetime](), Counter[datetime]()
+    handled = Counter[datetime]()
+    failed = Counter[datetime]()
     for beat in {beat.instance: beat for consumer in facts.consumers for beat in consumer.heartbeats}.values():
         for row in beat.report.history:
             # Round to the nearest minute, because the process's clock may differ from the database's.
             middle = facts.now - timedelta(seconds=max(0.0, beat.age + row.age - 30))
             handled[middle.replace(second=0, microsecond=0)] += row.handled
             failed[middle.replace(second=0, microsecond=0)] += row.failed
+
     return handled, failed
 
 

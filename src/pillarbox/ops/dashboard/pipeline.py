@@ -59,7 +59,8 @@ def count_consumers_with_problems(status: Status) -> int:
 
 
 def build_pipeline(status: Status) -> list[Stage]:
-    facts, findings = status.facts, status.findings
+    facts = status.facts
+    findings = status.findings
     severities = {_STAGE_BY_CAUSE.get(finding.cause, "outbox"): finding.severity for finding in reversed(findings)}
     by_name = {consumer.name: consumer for consumer in facts.consumers}
     lags = [consumer.in_broker for consumer in facts.consumers if consumer.in_broker is not None]

@@ -74,6 +74,7 @@ def preview_failures(
     """
     if consumer is not None:
         return _preview_for_consumer(connection, consumer, selection, reason)
+
     scanned = islice(iter_failed_rows(connection, selection), _MAX_ROWS_SCANNED)
     matches = (row for row in scanned if row.destination.name == destination and reason in ("", reason_id(row.error)))
     rows = list(islice(matches, MAX_DELIVERIES))
@@ -90,11 +91,13 @@ def _preview_for_consumer(
     scanned = consumer_failures.iter_failed_rows(connection, consumer, selection)  # A consumer limits their number.
     rows = list(islice((row for row in scanned if reason in ("", reason_id(row.error))), MAX_DELIVERIES))
     held = consumer_failures.count_held(connection, consumer, [row.key_hash for row in rows])
-    content, traceback = None, ""
+    content = None
+    traceback = ""
     if rows and (message := consumer_failures.read_message(connection, consumer, rows[0].event_id)):
         shown = message.payload[:_PAYLOAD_PREVIEW_BYTES]
         content = events.EventContent(message.content_type, message.headers, len(message.payload), shown)
         traceback = "".join(consumer_failures.read_tracebacks(connection, consumer, [message.event_id]).values())
+
     examples = [from_parked_row(row) for row in rows[:MAX_EXAMPLES]]
     return FailurePreview(ConsumerSnapshot.of(consumer, rows), examples, content, sum(held), len(held), traceback)
 
@@ -122,13 +125,15 @@ def preview_orphans(transactions: Transactions) -> list[DeliveryState]:
 
     The search covers only the range of row IDs in which `find_known_orphans` finds orphans.
     """
-    known_orphans, deadline = transactions.read(find_known_orphans), time.monotonic() + _SEARCH_TIMEOUT
+    known_orphans = transactions.read(find_known_orphans)
+    deadline = time.monotonic() + _SEARCH_TIMEOUT
     row_ids = range(known_orphans.first_id, known_orphans.last_id + 1) if known_orphans else range(0)
     orphans: list[DeliveryState] = []
     for _, batch in events.scan_oldest_first(transactions, row_ids, find_orphans_in_window):
         orphans += sorted(batch)
         if len(orphans) >= MAX_DELIVERIES or time.monotonic() > deadline:
             break
+
     return orphans[:MAX_DELIVERIES]
 
 

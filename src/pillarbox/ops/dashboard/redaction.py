@@ -73,8 +73,10 @@ def mask_json(data: bytes | str, extra_names: Sequence[str] = ()) -> str | None:
         value = from_json(text[:_MAX_TEXT_LENGTH], allow_partial="trailing-strings")
     except ValueError:
         return None
+
     if not isinstance(value, (dict, list)):
         return None
+
     sensitive = [_normalize(name) for name in (*SENSITIVE_NAMES, *extra_names)]
     return json.dumps(_mask_value(value, sensitive), indent=2, ensure_ascii=False)
 
@@ -89,12 +91,15 @@ def _mask_value(value: object, sensitive: Sequence[str]) -> object:
             else _mask_value(child, sensitive)
             for name, child in value.items()
         }
+
     if isinstance(value, list):
         return [_mask_value(child, sensitive) for child in value]
+
     if isinstance(value, str):  # a string can itself contain fields, as JSON, XML or a query string
         value = value if len(value) <= _MAX_VALUE_LENGTH else f"{mask_text(value)[:_MAX_VALUE_LENGTH]}…"
         has_secret = any(_is_sensitive(name, sensitive) for name in _EMBEDDED_FIELD_NAME.findall(value))
         return MASK if has_secret else mask_text(value)
+
     return value
 
 
@@ -149,6 +154,7 @@ def _redact(value: Any) -> Any:
             return replace(value, detail=_hide_message(value.detail))
         case Trace():  # A trace's summary and timeline quote the errors, so rebuild them from the redacted data.
             return Trace.from_facts(_redact(value.facts))
+
     return _redact_children(value)
 
 

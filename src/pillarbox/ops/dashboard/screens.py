@@ -34,6 +34,7 @@ def now(sources: Sources, query: Fields) -> Context:
     if status.value is None:
         findings = [diagnose_database_error(status.error)] if status.error else []
         return context | {"findings": findings}
+
     return context | {
         "findings": status.value.findings,
         "pipeline": build_pipeline(status.value),
@@ -74,10 +75,13 @@ def event(sources: Sources, query: Fields) -> Context:
         event_id = parse_event_id(query["id"])
     except InvalidEventIdError as error:
         raise HttpError(404, gettext("This is not a valid event ID.")) from error
+
     full_trace = sources.trace(event_id).result(SHORT_WAIT_SECONDS)
     if full_trace.value is None:
         # The full trace may finish while the outbox is read, so check it again afterward, without waiting.
-        outbox_trace, full_trace = sources.trace_in_outbox(event_id).result(), sources.trace(event_id).result(0)
+        outbox_trace = sources.trace_in_outbox(event_id).result()
+        full_trace = sources.trace(event_id).result(0)
+
     result = outbox_trace if full_trace.value is None else full_trace
     return {"event_id": event_id, "full_trace": full_trace, "result": result}
 
@@ -108,7 +112,8 @@ def waiting(sources: Sources, query: Fields) -> Context:
 
 def consumers(sources: Sources, query: Fields) -> Context:
     status_query = sources.status()  # start this first, so that it runs in parallel with the inbox queries
-    inboxes, status = _wait_for_results(sources.inboxes()), status_query.result()
+    inboxes = _wait_for_results(sources.inboxes())
+    status = status_query.result()
     facts = status.value.facts if status.value else None
     rows = overview.build_consumer_rows([inbox.value for inbox in inboxes.values() if inbox.value], facts)
     return {
@@ -140,11 +145,13 @@ def ghosts(sources: Sources, query: Fields) -> Context:
     status = sources.status().result()
     if status.value is None:
         return {"result": status, "command": "pillarbox reconcile"}
+
     for finding in status.value.findings:
         if finding.cause == "database-rewound":
             minutes = count_rewound_minutes(status.value.facts)
             report = sources.ghosts(finding.since, timedelta(minutes=minutes))
             return {"result": report.result(SHORT_WAIT_SECONDS), "command": f"pillarbox reconcile --since {minutes}m"}
+
     raise HttpError(404, gettext("Nothing is left to do here"))
 
 
@@ -167,10 +174,13 @@ def _wait_for_results(queries: Mapping[str, CachedQuery[T]]) -> dict[str, QueryR
 def _parse_time(text: str) -> datetime | None:
     if not text:
         return None
+
     try:
         timestamp = datetime.fromisoformat(text)
     except ValueError:
         timestamp = None
+
     if timestamp is None or not 1971 <= timestamp.year <= 9000:
         raise HttpError(400, gettext("Write a time like 2026-03-01T14:00."))
+
     return timestamp if timestamp.tzinfo else timestamp.replace(tzinfo=UTC)

@@ -97,11 +97,13 @@ class Site:
 
     def _route(self, request: Request) -> Response:
         name = request.path or "now"  # "now" is the overview screen.
-        user, is_read = request.user, request.method in ("GET", "HEAD")
+        user = request.user
+        is_read = request.method in ("GET", "HEAD")
         if is_read and name in static_files():
             return static_files()[name]
         if user is None:
             raise HttpError(403, self._login_hint)
+
         query = Fields.parse(request.query)
         if request.method == "POST" and name in ACTIONS:
             return self._perform_action(request, user, name, query)
@@ -109,11 +111,13 @@ class Site:
             raise HttpError(404 if is_read else 405, NOT_FOUND)
         if name == "events" and (event_id := self._as_event_id(query["q"])):
             return redirect(link("event", id=event_id))
+
         banners = {field: query.pop(field) for field in _BANNER_FIELDS if field in query}
         status_query = self.sources.status()
         context = SCREENS[name](self.sources, query) if name in SCREENS else self._preview_action(user, name, query)
         for field, action_id in banners.items():
             context[field] = self.sources.transactions.read(partial(audit.get_entry, action_id=action_id))
+
         # A banner means that an action has just cleared the cache. In that case, wait longer for the new status.
         context.setdefault("status", status_query.result(None if banners else SHORT_WAIT_SECONDS))
         status = context["status"].value
@@ -150,19 +154,26 @@ class Site:
 
     def _perform_action(self, request: Request, user: User, name: str, query: Fields) -> Response:
         _require_operator(user)
-        action, form, transactions = ACTIONS[name], _parse_form(request), self.sources.transactions
+        action = ACTIONS[name]
+        form = _parse_form(request)
+        transactions = self.sources.transactions
         ticket = self._signer.verify(form["ticket"], self._name, self.sources.name, user.name, name)
-        by, reason, action_id = user.name, form["reason"].strip(), ticket.action_id
+        by = user.name
+        reason = form["reason"].strip()
+        action_id = ticket.action_id
         if len(reason) > 500 or not any(map(str.isalnum, reason)):
             raise HttpError(400, gettext("Give a reason, in at most 500 characters. Nothing was changed."))
+
         if action.irreversible and form["number"].strip().replace(",", "") != str(ticket.count):
             raise HttpError(
                 400, gettext("The number you typed does not match the number of events. Nothing was changed.")
             )
+
         entry = audit_log.Action(name, ticket.subject, by, reason, action_id, ticket.event_id)
         if not audit.start_action(transactions, entry):
             self.sources.clear_cache()
             return redirect(link(action.screen, conflict=action_id))
+
         outcome = ActionResult(0, "failed")
         try:
             outcome = action.perform(self.sources, Submission(ticket.data, form, by, reason))
@@ -172,9 +183,11 @@ class Site:
             log.info("%r: %s %r, for %r: %r", by, name, ticket.subject, reason, outcome)
             transactions.write(lambda connection: audit.finish_action(connection, action_id, *outcome))
             self.sources.clear_cache()
+
         # Return to the form after a failure, or after the button "Try one first", which acts on only one event.
         if form["first"] or outcome.name in ("failed", "invalid"):
             return redirect(link(name, **{**query, "done": action_id}))
+
         return redirect(link(action.screen, done=action_id))
 
     def render(self, request: Request, screen: str, status: int = 200, /, **context: Any) -> Response:
@@ -195,7 +208,8 @@ def _require_operator(user: User) -> None:
 
 def _parse_form(request: Request) -> Fields:
     """Parse a form, and reject it if it comes from another origin. Like the form's signature, this prevents CSRF."""
-    fetch_site, origin = request.headers.get("sec-fetch-site"), request.headers.get("origin")
+    fetch_site = request.headers.get("sec-fetch-site")
+    origin = request.headers.get("origin")
     hosts = (request.headers.get("host"), request.headers.get("x-forwarded-host"))
     if fetch_site != "same-origin" and (fetch_site or (origin and origin.partition("://")[2] not in hosts)):
         raise HttpError(403, INVALID_FORM)

@@ -52,6 +52,7 @@ class Sources:
             )
             inbox_systems = stack.enter_context(open_systems({}, options.inboxes))
             self._resources = stack.pop_all()
+
         self.transactions = outbox_systems.outboxes[0].transactions
         self.name = f"{outbox_systems.inboxes[0].name} {config.table_prefix}"
         # Remove duplicates by name, so that the dashboard shows the same inboxes as `self.monitor` reads.

@@ -65,6 +65,7 @@ class TokenLogin:
         else:
             logged_in = time.time() < self._sessions.get(request.cookies.get("pillarbox", ""), 0.0)
             response = await self._adapter.handle(request, self._user if logged_in else None)
+
         await response(scope, receive, send)
 
     def _start_session(self) -> responses.Response:
@@ -105,10 +106,12 @@ def serving(
         raise AuthenticationRequiredError(
             f"Without an application's login, the dashboard listens only on loopback, not on {address}."
         )
+
     site = build_site(outboxes, options, secrets.token_hex(), _LOGIN_HINT, configured)
     with closing(site), _listen(address) as listener:
         if isinstance(site, Site):
             site.sources.status()  # raises configuration errors now instead of on the first request
+
         bound = ListenAddress(address.host, listener.getsockname()[1])
         with running(TokenLogin(site, user, lambda path: announce(f"http://{bound}{path}"), session_seconds), listener):
             yield

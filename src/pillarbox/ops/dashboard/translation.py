@@ -62,16 +62,20 @@ class Translator:
         whole_seconds = int(seconds)
         if 0.001 <= seconds < 1:
             return self.gettext("{milliseconds} ms", milliseconds=int(seconds * 1000))
+
         if whole_seconds < 60:
             return self.gettext(
                 "{seconds} s", seconds=Markup(f"{max(0.0, seconds):.1f}") if seconds < 10 else whole_seconds
             )
+
         if whole_seconds < 3_600:
             return self.gettext("{minutes} min {seconds} s", minutes=whole_seconds // 60, seconds=whole_seconds % 60)
+
         if whole_seconds < 86_400:
             return self.gettext(
                 "{hours} h {minutes} min", hours=whole_seconds // 3_600, minutes=whole_seconds // 60 % 60
             )
+
         return self.gettext("{days} d {hours} h", days=whole_seconds // 86_400, hours=whole_seconds // 3_600 % 24)
 
 

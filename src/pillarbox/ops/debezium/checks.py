@@ -128,9 +128,11 @@ def _find_database_problems(status: ConnectorStatus) -> Iterator[Problem]:
         yield SYNCHRONOUS_STANDBY
     if status.log.lost:
         yield Problem("position-lost", status.log.lost, _SNAPSHOT_FIX)
+
     if (behind := status.log.unread_bytes or 0) > _FAR_BEHIND_BYTES:
         fix = "Make sure that the connector is running and catches up before the disk is full or the log expires."
         yield Problem("far-behind", f"The connector still needs {behind / 2**30:.1f} GiB of log.", fix, fatal=False)
+
     if status.needs_relay:
         message = "Some events are scheduled, were requeued or have a second destination, which needs a relay."
         yield Problem(
@@ -143,6 +145,7 @@ def _find_connector_problems(status: ConnectorStatus) -> Iterator[Problem]:
     if state is None:
         yield Problem("not-registered", f"Kafka Connect has no connector named {status.name}.", _REGISTER_FIX)
         return
+
     if state.failure:
         fixes = (fix for text, fix in _FIXES_BY_ERROR_TEXT.items() if text in state.failure)
         yield Problem("task-failed", state.failure, next(fixes, f"Remove the cause. {_REGISTER_FIX}"))
@@ -152,9 +155,11 @@ def _find_connector_problems(status: ConnectorStatus) -> Iterator[Problem]:
     elif status.log.is_slot_active is False:
         fix = "This is normal during a snapshot. Otherwise, check the worker's log."
         yield Problem("not-reading", "The task is RUNNING, but its replication slot is not in use.", fix, fatal=False)
+
     if status.changed_settings:
         differences = "; ".join(f"{key} should be {value[:80]}" for key, value in status.changed_settings.items())
         yield Problem("settings-changed", f"Records may differ or be missing: {differences}.", _SNAPSHOT_FIX)
+
     if not status.is_publisher:
         message = "The outbox is not switched to Debezium, so both a relay and the connector would publish each event."
         yield Problem("two-publishers", message, "Run `pillarbox debezium register` or `pillarbox debezium remove`.")

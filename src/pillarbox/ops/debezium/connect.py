@@ -80,10 +80,12 @@ class ConnectClient:
             raise InvalidUrlError(
                 f"{self.redacted_url!r} is not a valid Kafka Connect URL.", fix="Use the form http://host:8083."
             ) from error
+
         options = parse_broker_url(url, example="http://host:8083", default_port=8083)
         refuse_unknown_options(options, TLS_OPTIONS)
         if parts.scheme == "http":
             refuse_tls_options(options, fix="Use https://, or remove the option.")
+
         self._tls = load_tls_context(options).current() if parts.scheme == "https" else None
         self._base_url = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path.rstrip('/')}"
         self._credentials = parts.username and unquote(f"{parts.username}:{parts.password or ''}").encode()
@@ -109,25 +111,30 @@ class ConnectClient:
         deadline = time.monotonic() + TIMEOUT
         while _is_rebalancing(*(reply := self._request(method, path, body))) and time.monotonic() < deadline:
             time.sleep(_POLL_INTERVAL)
+
         status, text = reply
         if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
             raise KafkaConnectUnavailableError(
                 f"{self.redacted_url} rejected the credentials (HTTP {status}).",
                 fix="Use the form http://user:password@host:8083.",
             )
+
         try:
             response = json.loads(text or "null")
         except ValueError as error:
             raise KafkaConnectUnavailableError(
                 f"The response of {self.redacted_url} is not from Kafka Connect (HTTP {status})."
             ) from error
+
         if status == HTTPStatus.NOT_FOUND and method == "GET":
             return None
+
         if status >= HTTPStatus.MULTIPLE_CHOICES:
             message = response.get("message") if isinstance(response, dict) else response
             raise ConnectorFailedError(
                 f"Kafka Connect rejected {method} {path} (HTTP {status}): {mask_text(str(message), 1_000)}"
             )
+
         return response
 
     def _request(self, method: str, path: str, body: object) -> tuple[int, bytes]:
@@ -137,6 +144,7 @@ class ConnectClient:
         )
         if self._credentials:
             request.add_unredirected_header("Authorization", f"Basic {base64.b64encode(self._credentials).decode()}")
+
         try:
             with open_url(request, timeout=TIMEOUT, context=self._tls) as response:
                 return response.status, response.read()
@@ -171,7 +179,8 @@ class Connector:
         response = self._call("GET", "/status")
         if response is None:
             return None
-        connector, task = response["connector"], next(iter(response["tasks"]), dict[str, str]())
+        connector = response["connector"]
+        task = next(iter(response["tasks"]), dict[str, str]())
         trace = task.get("trace") or connector.get("trace") or ""
         failure = " ".join(mask_text(line, 1_500) for line in trace.splitlines() if not line.startswith("\t"))
         return ConnectorState(connector["state"], task.get("state"), (task or connector)["worker_id"], failure)
@@ -254,16 +263,19 @@ def build_plugin(libs: Path, directory: Path) -> Path:
                     archive.write(file, file.relative_to(class_directory))
         except OSError as error:
             raise ConfigError(f"{jar} cannot be written: {error.strerror}.", fix="Use another directory.") from error
+
     return jar
 
 
 def _compile_plugin(libs: Path, class_directory: str) -> None:
     if not any(libs.glob("connect-api-*.jar")):
         raise ConfigError(f"{libs} has no connect-api jar.", fix=_BUILD_FIX)
+
     command = ["javac", "--release", "17", "-proc:none", "-cp", f"{libs}/*", "-d", class_directory, str(PLUGIN_SOURCE)]
     try:
         result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     except (OSError, subprocess.TimeoutExpired) as error:
         raise ConfigError(f"javac did not run: {error}.", fix=_BUILD_FIX) from error
+
     if result.returncode:
         raise ConfigError(f"javac failed: {result.stderr[:500]}", fix=_BUILD_FIX)

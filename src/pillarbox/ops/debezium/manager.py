@@ -52,9 +52,11 @@ _KINDS: Final = {"PostgreSQL": Postgres(), "MySQL": Mysql(), "MariaDB": Mariadb(
 
 def locate_table(connection: Connection) -> CapturedTable:
     """Describe the event table. Raise InvalidUrlError (PB-002) if Debezium does not support the database."""
-    server, naming = detect_capabilities(connection).server, naming_of(connection.engine)
+    server = detect_capabilities(connection).server
+    naming = naming_of(connection.engine)
     if (kind := _KINDS.get(server)) is None:
         raise InvalidUrlError(f"Debezium cannot read {server}.", fix="Run `pillarbox relay` instead.")
+
     ((database, schema),) = fetch(connection, kind.location_query)
     prefix = f"{connection.dialect.identifier_preparer.quote_identifier(schema)}.{naming.qualifier}"
     snapshot = add_prefix(f"SELECT e.* FROM pillarbox_event e WHERE {IS_UNCONFIRMED} ORDER BY e.id", prefix)
@@ -119,6 +121,7 @@ class ConnectorManager:
         is_switch = self._transactions.read(read_connector) is None
         if is_switch:
             self._transactions.read(_check_relays_can_stop)
+
         self._run_in_autocommit(self.table.kind.check_server)
         _check_can_register(self.status(), snapshot=snapshot or is_switch)
         _check_plugins(self.connector.connect, settings)
@@ -126,10 +129,12 @@ class ConnectorManager:
             self.connector.create(settings)
         else:
             self.connector.configure(settings)
+
         self.connector.stop()
         if snapshot or is_switch or is_new:  # Kafka Connect may still have the offset of an earlier connector.
             self.connector.reset_offset()
             self._run_in_autocommit(partial(self.table.kind.drop_slot, name=self.name))
+
         if is_switch:
             self._switch_from_relays()
         else:
@@ -160,6 +165,7 @@ class ConnectorManager:
                         f"A transaction of an application or relay is still open after {SWITCH_TIMEOUT:g} s.",
                         fix="End that transaction, and run the command again.",
                     ) from error
+
                 time.sleep(1.0)  # Let the transactions run that have waited behind this one.
 
     def status(self) -> ConnectorStatus:
@@ -214,9 +220,11 @@ class ConnectorManager:
         # second wait, it is either in Kafka or was skipped.
         if missing := receipts.list_unconfirmed(self._transactions, highest_id):
             written += self._catch_up_and_write_receipts(reader, timeout)
+
         if skipped := self._transactions.write(partial(receipts.record_skipped, row_ids=missing)):
             problem = checks.describe_skipped(skipped)
             raise EventsSkippedError(problem.message, fix=problem.fix)
+
         return written
 
     def remove(self) -> None:
@@ -241,6 +249,7 @@ class ConnectorManager:
                     f"The connector {self.name} has not caught up within {timeout:g} s.",
                     fix="Increase --timeout. If the offset does not move, check Kafka and the worker's log.",
                 )
+
             # On an idle MySQL server, the offset moves past the last transaction only when a new transaction follows.
             self._transactions.write(
                 lambda connection: write_state(connection, debezium_waited_at=clock.read(connection))
@@ -304,6 +313,7 @@ def _check_plugins(connect: ConnectClient, settings: Mapping[str, str]) -> None:
         raise ConnectorFailedError(
             f"{connector_class} is not installed on the workers.", fix="Add Debezium 3.6 to their plugin.path."
         )
+
     if PLUGIN_CLASS in settings.values() and PLUGIN_CLASS not in installed:
         raise ConnectorFailedError(
             f"The transform {PLUGIN_CLASS} is not installed on the workers.",

@@ -74,10 +74,13 @@ class Mysql(DatabaseKind):
     def inspect_log(self, connection: Connection, name: str, offset: Offset | None) -> ConnectorLog:
         if offset is None:
             return ConnectorLog()
-        file, position = offset["file"], offset["pos"]
+
+        file = offset["file"]
+        position = offset["pos"]
         file_sizes = {row[0]: row[1] for row in fetch(connection, "SHOW BINARY LOGS")}
         if file_sizes.get(file, -1) < position:
             return ConnectorLog(f"The server no longer has {file}:{position}. Its oldest file is {min(file_sizes)}.")
+
         unread_sizes = (size for name, size in file_sizes.items() if to_offset(name, 0) >= to_offset(file, 0))
         return ConnectorLog(unread_bytes=sum(unread_sizes) - position)
 
@@ -91,6 +94,7 @@ class Mysql(DatabaseKind):
         }
         if problems:
             raise LogMisconfiguredError.from_problems(problems)
+
         with _explain_missing_privileges(connection):
             _check_database_is_logged(connection)
 
@@ -154,11 +158,14 @@ def _check_database_is_logged(connection: Connection) -> None:
 
     # The server ignores binlog-ignore-db when binlog-do-db is set.
     if included and not lists_database(included):
-        option, remedy = f"binlog-do-db={included}", f"Add a separate line binlog-do-db={database} to"
+        option = f"binlog-do-db={included}"
+        remedy = f"Add a separate line binlog-do-db={database} to"
     elif not included and lists_database(ignored):
-        option, remedy = f"binlog-ignore-db={ignored}", f"Remove binlog-ignore-db={database} from"
+        option = f"binlog-ignore-db={ignored}"
+        remedy = f"Remove binlog-ignore-db={database} from"
     else:
         return
+
     raise LogMisconfiguredError(
         f"The server does not write changes to the database {database} to its binary log ({option}).",
         fix=f"{remedy} the server's options and restart it, or use a relay.",

@@ -80,16 +80,19 @@ class Postgres(DatabaseKind):
         }
 
     def tls_settings(self, tls: Tls | None, broker: ResolvedBroker, overrides: Mapping[str, str]) -> dict[str, str]:
-        mode_setting, supported = "database.sslmode", ("sslrootcert", "sslcert", "sslkey", "sslpassword")
+        mode_setting = "database.sslmode"
+        supported = ("sslrootcert", "sslcert", "sslkey", "sslpassword")
         if tls is None:
             require_overrides(UNKNOWN_TLS_OPTIONS, [mode_setting], overrides)
             return {}
+
         require_overrides(tls.options.keys() - supported, [mode_setting], overrides)
         settings = {f"database.{name}": tls.options[name] for name in supported if name in tls.options}
         if tls.options.get("sslrootcert") == "system":
             del settings["database.sslrootcert"]
             factory = "org.postgresql.ssl.DefaultJavaSSLFactory"
             return {**settings, mode_setting: "verify-full", "database.sslfactory": factory}
+
         verifies_ca = tls.mode == "require" and "sslrootcert" in tls.options  # libpq treats this as verify-ca.
         return {**settings, mode_setting: "verify-ca" if verifies_ca else tls.mode}
 
@@ -105,9 +108,11 @@ class Postgres(DatabaseKind):
         )
         if not rows:
             return ConnectorLog("" if offset is None else f"The slot {name} was dropped, or lost in a failover.")
+
         ((is_active, wal_status, behind, is_in_publication),) = rows
         if wal_status == "lost":
             return ConnectorLog(f"The server has invalidated the slot {name} (max_slot_wal_keep_size).")
+
         lost = "" if is_in_publication else f"The publication {name} does not include all events."
         return ConnectorLog(lost, int(behind or 0), is_active)
 
@@ -120,18 +125,22 @@ class Postgres(DatabaseKind):
             raise LogMisconfiguredError(
                 "Publishing with Debezium requires PostgreSQL 14 or newer.", fix="Use a relay, or upgrade the server."
             )
+
         driver: Any = connection.connection.driver_connection
         if hasattr(driver, "info") and fetch(connection, "SELECT pg_backend_pid()")[0][0] != driver.info.backend_pid:
             raise LogMisconfiguredError(
                 "The URL points to a connection pooler such as PgBouncer, and the log cannot be read through a pooler.",
                 fix="Give `pillarbox debezium` the server's own address. Applications can keep using the pooler.",
             )
+
         ((level, user, can_replicate),) = fetch(connection, _WAL_LEVEL_AND_USER)
         problems = {} if can_replicate else {f"{user} has no REPLICATION privilege": f"ALTER ROLE {user} REPLICATION;"}
         if level != "logical":
             problems[f"wal_level is {level}"] = "ALTER SYSTEM SET wal_level = logical; and restart the server."
+
         for (function,) in fetch(connection, _DENIED_EMIT_FUNCTIONS):
             problems[f"{user} may not mark the end of the log"] = f"GRANT EXECUTE ON FUNCTION {function} TO {user};"
+
         if problems:
             raise LogMisconfiguredError.from_problems(problems)
 
@@ -157,6 +166,7 @@ class Postgres(DatabaseKind):
                 f"Another session is still using the replication slot {name}.",
                 fix="Stop the connector, or end the slot's active_pid in pg_replication_slots. Run the command again.",
             )
+
         own_publication = "SELECT 1 FROM pg_publication WHERE pubname = %s AND pg_has_role(pubowner, 'usage')"
         if fetch(connection, own_publication, (name,)):
             connection.exec_driver_sql(f"DROP PUBLICATION {name}")
@@ -184,15 +194,19 @@ def _describe_transactions(connection: Connection, transactions: set[Any]) -> st
         details = [f"database {database}", f"user {user}", application and f"application {application!r}", state]
         if age is not None:  # The state and age of another user's session require pg_read_all_stats.
             details.append(f"open for {age} s")
+
         name = f"process {pid}" if gid is None else f"prepared transaction {gid!r}"
         names.append(f"{name} ({', '.join(filter(None, details))})")
+
     if len(rows) > _MAX_DESCRIBED:
         names.append(f"{len(rows) - _MAX_DESCRIBED} more")
+
     return "; ".join(names) or "a transaction that has ended since"
 
 
 def _wait_until(condition: Callable[[], bool], timeout: float) -> bool:
-    deadline, pause = time.monotonic() + timeout, 0.0005
+    deadline = time.monotonic() + timeout
+    pause = 0.0005
     while not condition():
         if time.monotonic() > deadline:
             return False

@@ -70,12 +70,15 @@ def list_unconfirmed(transactions: Transactions, highest_id: int) -> set[int]:
 def record_skipped(connection: Connection, row_ids: Collection[int]) -> SkippedEvents | None:
     """Record which of these events are still unconfirmed, for `pillarbox status` and `pillarbox debezium check`."""
     lock_connector(connection)
-    kind, ids = incidents.DEBEZIUM_SKIPPED, []
+    kind = incidents.DEBEZIUM_SKIPPED
+    ids = []
     for chunk in chunked(sorted(row_ids), _PAGE_SIZE):
         ids += [event.id for event in _read_unconfirmed(connection, f"e.id IN ({', '.join(map(str, chunk))})")]
+
     if not ids:
         incidents.remove(connection, kind)
         return None
+
     incidents.write(connection, kind, by="debezium confirm", events=len(ids), ids=(ids[0], ids[-1]), incident_id=kind)
     return SkippedEvents(len(ids), ids[0], ids[-1])
 
@@ -138,10 +141,12 @@ def _read_topics(
     oldest: dict[str, datetime] = {}
     for event in events:
         oldest[event.topic] = min(event.recorded_at, oldest.get(event.topic, event.recorded_at))
+
     for topic, since in oldest.items():
         try:
             offsets = reader.offsets(topic, since - CLOCK_SKEW)
         except SourceMissingError:
             offsets = {}  # The caller reports all events of this topic as missing.
+
         for records in reader.read(topic, offsets) if offsets else ():
             yield topic, records

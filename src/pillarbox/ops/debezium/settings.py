@@ -134,10 +134,12 @@ def connector_name(table: CapturedTable, url: URL, name: str | None = None) -> s
         location = f"{url.host}:{url.port}/{table.database}.{table.schema}.{table.name}"
         readable = re.sub(r"[^a-z0-9]", "_", table.database.lower())[:35]  # The limit is 63 characters.
         return f"pillarbox_debezium_{readable}_{zlib.crc32(location.encode()):08x}"
+
     if not _VALID_NAME.fullmatch(name):
         raise ConfigError(
             f"{name!r} is not a valid connector name.", fix="Use up to 63 characters from a-z, 0-9 and _."
         )
+
     return name
 
 
@@ -150,14 +152,18 @@ def connector_settings(
         ConfigError: An override changes a required setting, or a TLS option cannot be translated (PB-001).
         InvalidUrlError: Debezium cannot publish to this broker URL (PB-002).
     """
-    required, bootstrap, overrides = required_settings(name, table), bootstrap_servers(broker.url), options.overrides
+    required = required_settings(name, table)
+    bootstrap = bootstrap_servers(broker.url)
+    overrides = options.overrides
     if conflicts := sorted(key for key, value in overrides.items() if required.get(key, value) != value):
         raise ConfigError(
             f"Changing {conflicts[0]} could alter or lose records.", fix="Remove it from the --set options."
         )
+
     transforms = {"transforms": "outbox"}
     if options.plugin:
         transforms = {"transforms": "outbox,headers", "transforms.headers.type": PLUGIN_CLASS}
+
     return {
         "database.hostname": url.host or "localhost",
         "database.user": url.username or "",

@@ -95,10 +95,12 @@ class Options:
         known_roles = server.REQUIRED_PRIVILEGES.keys()
         if unknown := sorted(self.roles.keys() - known_roles):
             raise ConfigError(f"Unknown role {unknown[0]!r}.", fix=f"Choose one of: {', '.join(known_roles)}.")
+
         if self.binlog_from is not None and not re.fullmatch(r".+:[0-9]{1,18}", self.binlog_from):
             raise ConfigError(
                 f"{self.binlog_from!r} is not a binary log position.", fix="Use FILE:POSITION, such as binlog.000042:4."
             )
+
         if self.prometheus is not None and not re.match(r"https?://[^@]+\Z", self.prometheus):
             raise ConfigError("The Prometheus URL is invalid.", fix="Use http://host:9090, without credentials.")
 
@@ -303,6 +305,7 @@ class CheckContext:
             if self.broker_scheme == "amqp":
                 # The denial came from RabbitMQ's management API. Relays do not use that API, so record no error.
                 raise CannotCheckError(error.message, error.fix) from error
+
             raise self.failures.record_unavailable(self.broker, error) from error
         except BrokerError as error:
             raise self.failures.record_unavailable(self.broker, error) from error
@@ -335,14 +338,17 @@ class CheckContext:
         if database.url not in self._statuses:
             if not self.outbox.is_inbox_only:
                 self.outbox.require_tables()
+
             try:
                 self._statuses[database.url] = Monitor(self.outbox.engine, [database.engine]).status()
             except DatabaseError as error:
                 raise self.outbox.explain(error) from error
+
         status = self._statuses[database.url]
         for part in parts:
             if part in status.facts.read_errors:
                 raise database.explain(status.facts.read_errors[part])
+
         return status
 
     def require_consumers(self) -> dict[str, float]:

@@ -64,6 +64,7 @@ def describe_topics(broker: ResolvedBroker, destinations: Sequence[Destination])
             min_in_sync = int(config[MIN_IN_SYNC]) if config and MIN_IN_SYNC in config else None
             replication = build_replication(topic.name, metadata[topic.name], min_in_sync)
             descriptions[topic.name] = TopicDescription(replication, config)
+
     return descriptions
 
 
@@ -73,6 +74,7 @@ def sample_topics(broker: ResolvedBroker, destinations: Sequence[Destination]) -
         partitions = [TopicPartition(name, number) for name, topic in metadata.items() for number in topic.partitions]
         if not partitions:
             return {}
+
         latest = OffsetSpec.latest()  # type: ignore[no-untyped-call]
         end_offsets = admin.list_offsets(dict.fromkeys(partitions, latest), request_timeout=REQUEST_TIMEOUT)
         starts = []
@@ -80,6 +82,7 @@ def sample_topics(broker: ResolvedBroker, destinations: Sequence[Destination]) -
             count = max(1, _RECORDS_PER_TOPIC // len(metadata[partition.topic].partitions))
             offset = max(0, future.result(REQUEST_TIMEOUT + 1).offset - count)
             starts.append(TopicPartition(partition.topic, partition.partition, offset))
+
         overrides = {"enable.partition.eof": True, "auto.offset.reset": "earliest", "fetch.wait.max.ms": 50}
         with closing(create_consumer(_parse_url(broker), _GROUP_ID, FetchSettings(), overrides)) as consumer:
             return _read_to_end(consumer, starts)
@@ -94,6 +97,7 @@ def _read_to_end(consumer: Consumer, starts: list[TopicPartition]) -> dict[str, 
         record: Any = consumer.poll(0.1)
         if record is None:
             continue
+
         if record.error() is None:
             sample = samples[record.topic()]
             sample.records += 1
@@ -106,6 +110,7 @@ def _read_to_end(consumer: Consumer, starts: list[TopicPartition]) -> dict[str, 
             raise CannotCheckError(f"this user may not read {record.topic()}", acl_command("Read", record.topic()))
         elif record.error().code() != KafkaError.GROUP_AUTHORIZATION_FAILED:  # Reading needs no group permission.
             raise KafkaException(record.error())
+
     return samples
 
 

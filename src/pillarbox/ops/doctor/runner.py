@@ -114,19 +114,20 @@ def examine(config: Config, options: Options | None = None) -> Report:
         >>> [(result.name, str(result.verdict)) for result in report.results]
         [('unique-event-id', 'pass')]
     """
-    options, started_at = options or Options(), time.monotonic()
-    checks, failures = _select_checks(options.only), FailureTracker(options.timeout)
+    options = options or Options()
+    started_at = time.monotonic()
+    checks = _select_checks(options.only)
+    failures = FailureTracker(options.timeout)
     inbox_config = config.model_copy(update={"database": options.inbox or config.database})
     with (
         open_engine(config, pool_size=1, timeouts=_TIMEOUTS) as outbox_engine,
         open_engine(inbox_config, pool_size=1, timeouts=_TIMEOUTS) as inbox_engine,
     ):
-        outbox, inbox = (
-            CheckedDatabase(outbox_engine, "outbox", failures),
-            CheckedDatabase(inbox_engine, "inbox", failures),
-        )
+        outbox = CheckedDatabase(outbox_engine, "outbox", failures)
+        inbox = CheckedDatabase(inbox_engine, "inbox", failures)
         context = CheckContext(config, options, outbox, inbox, failures)
         outcomes = [_run_check(check, context) for check in checks]
+
     return Report(
         database=mask_database_url(outbox_engine.url),
         broker=describe_location(config.broker) if config.broker else None,
@@ -151,6 +152,7 @@ def _run_check(check: Check, context: CheckContext) -> Result | Skipped:
     try:
         if check in _PRODUCER_CHECKS:
             context.outbox.skip_without_outbox()
+
         for observation in check.function(context):
             evidence.append(observation)
     except CannotCheckError as error:
@@ -164,6 +166,7 @@ def _run_check(check: Check, context: CheckContext) -> Result | Skipped:
         log.debug("the check %s raised an error", check.name, exc_info=True)
         crash = CheckCrashedError(f"The check {check.name} raised {type(error).__name__}: {str(error)[:300]}")
         evidence.append(context.failures.record(crash).evidence)
+
     evidence = evidence or [Evidence(Verdict.UNKNOWN, "there is no data to check")]
     evidence.sort(key=lambda observation: list(Verdict).index(observation.verdict))  # The worst verdict comes first.
     return Result(check.name, check.title, check.why, evidence[0].verdict, tuple(evidence))

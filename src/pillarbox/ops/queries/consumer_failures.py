@@ -120,13 +120,16 @@ def search(connection: Connection, criteria: EventFilter, limit: int, consumer: 
     conditions += [column == value for column, value in values if value is not None]
     if criteria.event_id is not None:
         conditions.append(_has_id(criteria.event_id))
+
     if (term := criteria.search_term) is not None:
         names = (column == term for column in _parked["event_type", "aggregate_id"])
         conditions.append(or_(_has_id(term), _parked.message_key == json.dumps(term), *names))
+
     if criteria.since:
         conditions.append(_parked.parked_at >= criteria.since)
     if criteria.until:
         conditions.append(_parked.parked_at <= criteria.until)
+
     query = _SELECT_ROWS.where(_parked.state.in_(FAILED_STATES), *conditions).order_by(_parked.parked_at.desc())
     return _to_sorted_rows(connection.execute(query.limit(limit)).all())[::-1]
 
@@ -141,7 +144,8 @@ def _has_id(text: str) -> ColumnElement[bool]:
 def _iter_filtered(
     connection: Connection, consumer: str, state: str, filters: Sequence[ColumnElement[bool]]
 ) -> Iterator[ConsumerFailureRow]:
-    in_state, remaining = (_parked.state == state, _parked.consumer == consumer), list[ColumnElement[bool]]()
+    in_state = (_parked.state == state, _parked.consumer == consumer)
+    remaining = list[ColumnElement[bool]]()
     while True:
         # Each page is a range of the index, so that the server neither sorts nor filters all failures at once.
         times = with_index(select(_PARKED_AT), inbox_parked, _STATE_INDEX).where(*in_state, *remaining)
@@ -150,6 +154,7 @@ def _iter_filtered(
         yield from _to_sorted_rows(connection.execute(page if end is None else page.where(end >= _PARKED_AT)).all())
         if end is None:
             return
+
         remaining = [end < _PARKED_AT]
 
 
@@ -162,6 +167,7 @@ def _filter_conditions(criteria: FailureFilter) -> list[ColumnElement[bool]]:
     conditions = [column == value for column, value in values if value is not None]
     if criteria.error is not None:
         conditions.append(_parked.error.contains(criteria.error, autoescape=True))
+
     return conditions
 
 
@@ -185,6 +191,7 @@ def read_message(connection: Connection, consumer: str, event_id: str) -> Parked
     query = select(inbox_parked).where(_parked.event_id == event_id, _parked.consumer == consumer)
     if (row := connection.execute(query).first()) is None:
         return None
+
     return ParkedMessage(
         event_id,
         row.event_type,
@@ -264,6 +271,7 @@ def read_holds(connection: Connection, consumer: str, hashes: Sequence[int]) -> 
                 error,
                 consumer,
             )
+
     return [holds[key_hash] for key_hash in hashes if key_hash in holds]
 
 

@@ -28,15 +28,18 @@ def read_consumer_states(connection: Connection, event_ids: Sequence[str]) -> li
     """
     if not (event_ids and has_table(connection, inbox_parked.name)):
         return []
+
     sources_by_consumer = defaultdict(list)
     for consumer, source in group_by_source(heartbeats.read(connection)):
         sources_by_consumer[consumer].append(source)
+
     states: dict[tuple[str, str], ConsumerState] = {}
     for event_id, consumer, code, source, error in _read_rows(connection, event_ids):
         # Discarding an event also writes its inbox record, so every other state takes precedence over HANDLED.
         if code != "HANDLED" or (event_id, consumer) not in states:
             sources = sources_by_consumer[consumer] if source is None else [source]
             states[event_id, consumer] = ConsumerState(event_id, consumer, code, sources, error)
+
     return [*states.values()]
 
 
@@ -57,7 +60,8 @@ def is_discarded(connection: Connection, consumer: str, event_id: str) -> bool:
 
 def _select_discarded(event_ids: Sequence[str]) -> Select[Any]:
     """A discard no longer counts once its inbox record was deleted in order to process the event again."""
-    repair, record = inbox_repair.c, inbox_event.c
+    repair = inbox_repair.c
+    record = inbox_event.c
     is_its_record = (record.consumer == repair.consumer) & (record.event_id == repair.event_id)
     recorded_at = select(record.applied_at).where(is_its_record).scalar_subquery()
     query = select(*repair["event_id", "consumer"], literal_column("'DISCARDED'"), null(), null())

@@ -63,6 +63,7 @@ def read_backlog(connection: Connection) -> Backlog:
     states = Counter({"READY": 0})
     for index_range, size in sizes.items():
         states[index_range.state] += size
+
     destinations = read_destination_backlogs(connection, sizes)
 
     def count(from_clause: str) -> int:
@@ -96,6 +97,7 @@ def count_deliveries(connection: Connection, max_receipts: int = 1_000_000) -> D
     counts = dict.fromkeys(("PENDING", "PROCESSING", "RETRY", "DEAD"), 0)
     for state, count in connection.execute(query):
         counts[state] = count
+
     counts["SENT"] = count_published(connection, max_receipts)
     return DeliveryCounts(counts, oldest_age(connection, partitions))
 
@@ -115,6 +117,7 @@ def read_relays(connection: Connection) -> list[RelayFacts]:
     renewals: dict[str, dict[int, datetime]] = defaultdict(dict)
     for row in connection.execute(select(outbox_partition)):
         renewals[row.owner][row.partition_no] = aware(row.leased_until) - timedelta(milliseconds=row.lease_ms)
+
     order = outbox_relay.c.role == "standby", outbox_relay.c.alive_until.desc()
     rows = connection.execute(select(outbox_relay).order_by(*order).limit(200)).all()
     now = clock.read(connection)
@@ -160,6 +163,7 @@ def read_partitions(connection: Connection, now: datetime) -> list[PartitionFact
     for partition_no, due_at in _read_overdue(connection).items():
         row_id, recorded_at = first_events.get(partition_no, (None, None))
         first_events[partition_no] = row_id, min(due_at, recorded_at or due_at)
+
     return [
         PartitionFacts(
             row.partition_no,
@@ -228,15 +232,18 @@ def read_failure_groups(connection: Connection) -> list[FailureGroup]:
         if is_outage or row.attempts or row.state == "DEAD":
             state = "OUTAGE" if is_outage else row.state
             rows_by_group[state, destination, row.event_type or "", _NUMBERS.sub("", row.error)].append(row)
+
     groups = []
     for (state, destination, event_type, _), rows in rows_by_group.items():
         since = aware(min(row.error_at if state == "DEAD" else row.recorded_at or row.error_at for row in rows))
-        first, keys = rows[0], len({row.key_hash for row in rows})
+        first = rows[0]
+        keys = len({row.key_hash for row in rows})
         groups.append(
             FailureGroup(
                 state, destination, event_type, first.error, len(rows), keys, since, first.event_id, first.cause
             )
         )
+
     return sorted(groups, key=lambda group: -group.events)
 
 
@@ -267,7 +274,9 @@ def read_recent_destinations(connection: Connection) -> dict[Destination, dateti
             destination = destination_of(number, name, routing_key, more)
             if destination == Destination(""):
                 break
+
             first_seen.setdefault(destination, aware(recorded_at))
+
     return first_seen
 
 

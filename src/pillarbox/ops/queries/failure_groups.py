@@ -137,12 +137,14 @@ def read_details(connection: Connection, event_id: str, *, consumer: str | None 
         return _read_parked_details(connection, consumer, event_id)
     if not (rows := read_failed_or_discarded(connection, event_id)):
         return None
+
     event = connection.execute(select(outbox_event).where(outbox_event.c.id == rows[0].id)).one_or_none()
     if event is None:
         raise FailureNotFoundError(
             f"The event of {event_id} was deleted manually. Only its error remains: {rows[0].error}.",
             fix=f"Run `pillarbox failures discard {event_id}`. `prune --keep-dead` then removes the row.",
         )
+
     repairs = read_repairs(connection, event.id, limit=None)
     return FailureDetails(_to_message(event), _add_relay_holds(connection, rows), repairs)
 
@@ -152,6 +154,7 @@ def _read_parked_details(connection: Connection, consumer: str, event_id: str) -
     message = consumer_failures.read_message(connection, consumer, event_id)
     if message is None or not rows:
         return None
+
     return FailureDetails(
         message,
         _add_consumer_holds(connection, consumer, rows),
@@ -254,7 +257,9 @@ class Grouper:
             if len(self._groups) >= _MAX_GROUPS:
                 self.complete = False
                 return
+
             group = self._groups[key] = FailureGroup(*key, failure.error, failure.event_id, at)
+
         group.count += 1
         group.dead += failure.state == "DEAD"
         group.last_at = max(at, group.last_at)
@@ -275,9 +280,11 @@ def group_by_reason(
             failures = map(from_outbox_row, iter_failed_rows(connection, in_state, include_deleted=True))
         else:
             failures = map(from_parked_row, consumer_failures.iter_failed_rows(connection, consumer, in_state))
+
         for count, failure in enumerate(failures, 1):
             grouper.add(failure)
             if count == limit:
                 grouper.complete = False
                 break
+
     return grouper.result()

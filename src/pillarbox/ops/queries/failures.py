@@ -37,7 +37,8 @@ class Failures:
         for transactions, consumer in self.owners:
             read = partial(failure_groups.read_page, criteria=criteria, consumer=consumer)
             failures, skipped = transactions.read(partial(read, limit=limit - len(page), offset=offset))
-            page, offset = page + failures, offset - skipped
+            page = page + failures
+            offset = offset - skipped
         return page
 
     def group(self, criteria: FailureFilter, *, limit: int) -> FailureGroups:
@@ -66,4 +67,5 @@ class Failures:
         ]
         if not found:
             raise FailureNotFoundError(f"No failed event has the ID {event_id!r}.")
+
         return found

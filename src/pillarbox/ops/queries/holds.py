@@ -90,6 +90,7 @@ def _count_waiting(connection: Connection, hold: Any) -> int:
     )
     if hold.key_hash != EVERY_KEY:
         query = query.where(_parked.key_hash == hold.key_hash)
+
     return int(connection.execute(query).scalar_one())
 
 
@@ -110,7 +111,8 @@ def _to_held_key(row: Any, waiting: int) -> HeldKey:
 
 def read_held_rows(connection: Connection, keys: Iterable[OrderingKey], limit: int) -> list[tuple[OrderingKey, int]]:
     """Return the key and row ID of up to `limit` held deliveries of these keys, in order."""
-    wanted, held = set(keys), list[tuple[OrderingKey, int]]()
+    wanted = set(keys)
+    held = list[tuple[OrderingKey, int]]()
     for partition_no, group in groupby(sorted(wanted), attrgetter("partition_no")):
         query = (
             with_index(select(_parked.key_hash, _parked.destination_hash, _parked.id), outbox_parked)
@@ -122,4 +124,5 @@ def read_held_rows(connection: Connection, keys: Iterable[OrderingKey], limit: i
         for key_hash, destination_hash, row_id in connection.execute(query):
             if (key := OrderingKey(partition_no, key_hash, destination_hash)) in wanted:
                 held.append((key, row_id))
+
     return held

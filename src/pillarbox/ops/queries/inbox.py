@@ -198,6 +198,7 @@ def summarize_effects(connection: Connection) -> list[EffectsInDoubt]:
     """Count each consumer's effects in doubt that need an operator, up to `_SAMPLE_SIZE` of each state."""
     if not has_table(connection, inbox_effect.name):  # the database has no inbox
         return []
+
     newest = select(_effect.consumer, _effect.started_at).order_by(_effect.started_at.desc()).limit(_SAMPLE_SIZE)
     is_interrupted = (_effect.state == "started") & (_effect.started_at < clock.read(connection) - MAX_CALL_DURATION)
     start_times: dict[str, list[datetime]] = defaultdict(list)
@@ -207,4 +208,5 @@ def summarize_effects(connection: Connection) -> list[EffectsInDoubt]:
         is_exact &= len(rows) < _SAMPLE_SIZE
         for row in rows:
             start_times[row.consumer].append(aware(row.started_at))
+
     return [EffectsInDoubt(consumer, len(times), min(times), is_exact) for consumer, times in start_times.items()]

@@ -88,10 +88,13 @@ def summarize(connection: Connection, database: str) -> list[ParkedFacts]:
     """
     if not has_table(connection, inbox_parked.name):
         return []
-    now, groups = clock.read(connection), defaultdict(list)
+
+    now = clock.read(connection)
+    groups = defaultdict(list)
     read_groups = _count_groups if dialect_of(connection) is POSTGRES else _estimate_groups
     for consumer, group in read_groups(connection, now):
         groups[consumer].append(group)
+
     summaries = [ParkedFacts(consumer, database, sorted(groups[consumer])) for consumer in sorted(groups)]
     return [_add_failures(connection, parked, now) if parked.count("RETRY", "DEAD") else parked for parked in summaries]
 
@@ -131,7 +134,9 @@ def _scale(sample: Sequence[ParkedGroup], events: int, size: int) -> Iterator[Pa
     sampled = sum(group.events for group in sample)
     for group in sample:
         scaled = group._replace(events=events * group.events // sampled, size=size * group.events // sampled)
-        sampled, events, size = sampled - group.events, events - scaled.events, size - scaled.size
+        sampled = sampled - group.events
+        events = events - scaled.events
+        size = size - scaled.size
         yield scaled
 
 
@@ -167,7 +172,9 @@ def _add_failures(connection: Connection, parked: ParkedFacts, now: datetime) ->
     newest = {
         state: connection.execute(select_newest(state, 1, _ERROR, _parked.cause)).first() for state in ("RETRY", "DEAD")
     }
-    succeeded_at, names, counts = _read_last_success(connection, parked.consumer, now), set(), Counter[str]()
+    succeeded_at = _read_last_success(connection, parked.consumer, now)
+    names = set()
+    counts = Counter[str]()
     for state in filter(parked.count, STATES):
         columns = _parked["key_hash", "parked_at", "event_type", "cause"]
         sample = connection.execute(select_newest(state, _SAMPLE_SIZE, *columns)).all()
@@ -182,6 +189,7 @@ def _add_failures(connection: Connection, parked: ParkedFacts, now: datetime) ->
         pending = {hold.key_hash for hold in holds if (hold.claim or hold.is_free) and state == "HELD"}
         recent = (row for row in sample if succeeded_at is None or aware(row.parked_at) > succeeded_at)
         counts.update(state for row in recent if row.key_hash not in pending)
+
     return replace(
         parked,
         errors={state: row[0] if row else "" for state, row in newest.items()},

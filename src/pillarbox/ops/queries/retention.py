@@ -56,6 +56,7 @@ def describe_unpruned_consumers(connection: Connection) -> list[str]:
     """
     if not has_table(connection, "pillarbox_inbox_event"):
         return []
+
     since = clock.ago(connection, INBOX_RETENTION)
     by_command = (
         f"SELECT 1 FROM pillarbox_inbox_audit WHERE action = 'prune' AND acted_at > {since} AND reason <> 'retention'"
@@ -74,6 +75,7 @@ def describe_unpruned_consumers(connection: Connection) -> list[str]:
             if not is_pruned:
                 reason = problem or "No running consumer prunes it."
                 descriptions.append(f"{name} has a record that is {format_age(oldest)} old. {reason}")
+
     return [] if descriptions and connection.scalar(text(f"{by_command} LIMIT 1")) else descriptions
 
 

@@ -77,8 +77,13 @@ class RelayFailureSnapshot:
 
     @classmethod
     def of(cls, connection: Connection, rows: Iterable[FailureRow]) -> RelayFailureSnapshot:
-        row_ids, destination_nos, was_dead, remaining = array("q"), array("h"), array("b"), iter(rows)
-        last_failed_at, possibly_delivered, old_events = None, 0, 0
+        row_ids = array("q")
+        destination_nos = array("h")
+        was_dead = array("b")
+        remaining = iter(rows)
+        last_failed_at = None
+        possibly_delivered = 0
+        old_events = 0
         while page := list(islice(remaining, PAGE_SIZE)):
             row_ids.extend(row.id for row in page)
             destination_nos.extend(row.destination_no for row in page)
@@ -87,6 +92,7 @@ class RelayFailureSnapshot:
             last_failed_at = max(latest, last_failed_at or latest)
             possibly_delivered += relay_failures.count_possibly_delivered(connection, page)
             old_events += count_old_events(connection, (row.id for row in page))
+
         return cls(row_ids, destination_nos, was_dead, last_failed_at, possibly_delivered, old_events)
 
     def __len__(self) -> int:
@@ -157,17 +163,21 @@ class ConsumerSnapshot:
             return len(act(dead, "replay")) + len(act(retrying, "retry"))
         if action == "release":
             return len(act([row.event_id for row in rows if row.key_hash < UNORDERED], "release"))
+
         return len(act(dead + retrying, "discard"))
 
     def read_first(self, connection: Connection, replayed_at: datetime) -> Unfinished | None:
         event_id = self.event_ids[0]
         rows = consumer_failures.read_rows(connection, self.consumer, [event_id])
         if not rows and (new_id := consumer_failures.find_new_id(connection, self.consumer, event_id)):
-            event_id, rows = new_id, consumer_failures.read_rows(connection, self.consumer, [new_id])
+            event_id = new_id
+            rows = consumer_failures.read_rows(connection, self.consumer, [new_id])
+
         for row in rows:
             # The first failure is the result, because the consumer would retry the event for hours.
             has_failed = row.state == "DEAD" or _failed_after(row, replayed_at)
             return Unfinished(event_id, row.state, row.error, has_failed)
+
         is_discarded = consumer_states.is_discarded(connection, self.consumer, event_id)
         return Unfinished(event_id, "DISCARDED", None, has_failed=False) if is_discarded else None
 
@@ -202,15 +212,18 @@ def take_snapshot(
     def accept(row: FailureRow | ConsumerFailureRow) -> bool:
         if dead_by is not None and (row.state != "DEAD" or _failed_after(row, dead_by)):
             return False
+
         failure = from_outbox_row(row) if isinstance(row, FailureRow) else from_parked_row(row)
         if only is not None and not only(failure):
             return False
+
         grouper.add(failure)
         return True
 
     if consumer is None:
         rows = relay_failures.iter_failed_rows(connection, selection)
         return RelayFailureSnapshot.of(connection, filter(accept, rows)), grouper
+
     parked_rows = consumer_failures.iter_failed_rows(connection, consumer, selection)
     return ConsumerSnapshot.of(consumer, filter(accept, parked_rows)), grouper
 
@@ -253,7 +266,8 @@ def replay_first(
     Returns:
         The number of replayed events (0 or 1), and the event's state unless it was published or processed.
     """
-    replayed_at, deadline = transactions.read(database_clock.read), time.monotonic() + timeout
+    replayed_at = transactions.read(database_clock.read)
+    deadline = time.monotonic() + timeout
     replayed = sum(apply(transactions, snapshot[:1], "replay", by=by, reason=reason))
     while True:
         first = transactions.read(partial(snapshot.read_first, replayed_at=replayed_at))

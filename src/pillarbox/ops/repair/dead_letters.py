@@ -152,6 +152,7 @@ class DeadLetters:
                 f"Cannot list dead letters with limit={limit} and offset={offset}.",
                 fix=f"Pass a limit from 1 to {_MAX_LIMIT:,}, and an offset of 0 or more.",
             )
+
         filters = {"event_type": event_type, "destination": destination, "key": key, "error": error}
         _check_strings(**{name: value for name, value in filters.items() if value is not None})
         criteria = FailureFilter(event_type, destination, error, key, state="DEAD")

@@ -38,6 +38,7 @@ class Decision:
             raise ConfigError(f"Unknown decision {self.kind!r}.", fix="Choose done, refused or not_done.")
         if not self.by or not self.reason:
             raise ConfigError("A decision needs the operator's name and a reason.", fix="Pass --by and --reason.")
+
         try:
             json.loads(self.answer or "null")
         except (ValueError, RecursionError) as error:
@@ -69,6 +70,7 @@ def resolve(connection: Connection, effect_id: str, decision: Decision, *, start
             f"The effect {effect_id} is not in doubt: its state is {effect.state}.",
             fix="If its process has stopped, pass --force." if effect.state == "started" else "No action is needed.",
         )
+
     changed = effects_sql.resolve(
         connection,
         effect_id,
@@ -82,4 +84,5 @@ def resolve(connection: Connection, effect_id: str, decision: Decision, *, start
     )
     if not changed:
         raise EffectNotFoundError(f"The effect {effect_id} was resolved in the meantime.", fix="Check its state again.")
+
     return effect

@@ -102,6 +102,7 @@ class Erasure:
         deliveries = [delivery for _, found in windows for delivery in found if self._is_exact_match(delivery.event)]
         if unsent := sorted({delivery.event for delivery in deliveries if delivery.state not in _FINAL_STATES}):
             transactions.read(partial(self._read_unsent, batch=unsent))
+
         archive = outbox_archive.c
         is_match = (archive.aggregate_type == self.aggregate_type) & (archive.aggregate_id == self.aggregate_id)
         rows = _scan(transactions, outbox_archive, "destination", "aggregate_type", "aggregate_id", where=is_match)
@@ -121,9 +122,11 @@ class Erasure:
         transactions.write(partial(action.record, count=0))
         for batch in chunked(found.events, _BATCH_SIZE):
             transactions.write(partial(self._erase_events, batch=batch, action=action))
+
         # This also covers the events that a pruner has archived since the search.
         for event_ids in chunked(sorted(found.event_ids), _BATCH_SIZE):
             transactions.write(partial(_erase_archived, event_ids=event_ids))
+
         transactions.write(partial(action.record, count=len(found.archived_ids)))
         if found.event_ids:
             transactions.write(partial(_erase_audit_texts, table=outbox_audit, event_ids=found.event_ids))
@@ -141,21 +144,27 @@ class Erasure:
         """Delete these events from the consumers' parked events, and return the number of deleted rows."""
         if not transactions.read(lambda connection: has_table(connection, inbox_erasure.name)):
             return 0
+
         # A running handler may fail and park its event at any time. A consumer reads `pillarbox_inbox_erasure` again
         # after it has parked an event. These rows are committed before the search, so either the consumer or the search
         # finds it.
         for batch in chunked(sorted(event_ids), _BATCH_SIZE):
             transactions.write(partial(_record_erasure, event_ids=batch))
-        ids_by_consumer, count = defaultdict(list), 0
+
+        ids_by_consumer = defaultdict(list)
+        count = 0
         for consumer, event_id in self.find_parked(transactions, event_ids):
             ids_by_consumer[consumer].append(event_id)
+
         erase = partial(operator_actions.act, action="erase", by=operator_actions.Operator(self.by, self.reason))
         for consumer, parked_ids in ids_by_consumer.items():
             for batch in chunked(parked_ids, _BATCH_SIZE):
                 count += len(transactions.write(partial(erase, consumer=consumer, event_ids=batch)))
+
         erased_ids = {*event_ids}.union(*ids_by_consumer.values())
         for batch in chunked(sorted(erased_ids), _BATCH_SIZE):
             transactions.write(partial(_erase_action_texts, event_ids=batch))
+
         transactions.write(partial(_erase_audit_texts, table=inbox_audit, event_ids=erased_ids))
         return count
 
@@ -183,6 +192,7 @@ class Erasure:
                 f"The aggregate has {counted(len({delivery.event for delivery in unsent}), 'unsent event')}, such as"
                 f" {unsent[0].event.event_id} ({unsent[0].state})."
             )
+
         pending_ids = {delivery.event.id for delivery in unsent if delivery.state == "PENDING"}
         if pending_ids and read_mode(connection) == modes.DEBEZIUM:
             raise UnsentEventsError(
@@ -190,19 +200,23 @@ class Erasure:
                 " Such events cannot be canceled.",
                 fix="Run `pillarbox debezium confirm`, and try again.",
             )
+
         return unsent
 
     def _erase_events(self, connection: Connection, batch: Sequence[EventRow], action: Action) -> None:
         row_ids = [event.id for event in batch]
         if self._read_unsent(connection, batch) or read_queued(connection, row_ids):
             remove_queued(connection, row_ids)
+
         replace_errors(connection, row_ids, ERASED)
         connection.execute(update(outbox_event).where(in_list(outbox_event.c.id, row_ids)).values(_EMPTY_EVENT))
         # The events are locked now, so `requeue` cannot queue them any more. It may have done so just before.
         if unsent := self._read_unsent(connection, batch):
             if any(delivery.state != "ORPHAN" for delivery in unsent):
                 raise UnsentEventsError("An event was queued again during the erasure.", fix="Repeat the command.")
+
             repair_sql.insert_parked(connection, unsent, read_partition_count(connection), state="DISCARDED")
+
         connection.execute(update(outbox_attempt).where(in_list(outbox_attempt.c.id, row_ids)).values(error=ERASED))
         is_repair = in_list(outbox_repair.c.id, row_ids)
         connection.execute(update(outbox_repair).where(is_repair).values(error=ERASED, reason=ERASED))
@@ -276,7 +290,8 @@ def _erase_action_texts(connection: Connection, event_ids: Sequence[str]) -> Non
 
 def _erase_effects(connection: Connection, effect_ids: Sequence[str], action: Action) -> None:
     """Erase the texts but keep each effect's state, so that a redelivered event does not repeat the call."""
-    effect, resolution = inbox_effect.c, inbox_audit.c
+    effect = inbox_effect.c
+    resolution = inbox_audit.c
 
     def replace(column: ColumnElement[Any], replacement: str = ERASED) -> ColumnElement[Any]:
         return case((column.is_not(None), replacement))

@@ -87,23 +87,29 @@ class Plan:
             canary_timeout: For a replay, first replay one event of each owner. Continue only if each succeeds within
                 this many seconds.
         """
-        changed, remaining = 0, self.snapshots
+        changed = 0
+        remaining = self.snapshots
         if canary_timeout is not None and self.action == "replay":
             for owner, snapshot in (pair for pair in self.snapshots if pair[1]):
                 count, canary = actions.replay_first(owner.transactions, snapshot, canary_timeout, by=by, reason=reason)
                 changed += count
                 if canary:
                     return Applied(changed, canary)
+
             remaining = [(owner, snapshot[1:]) for owner, snapshot in self.snapshots]
+
         for owner, snapshot in remaining:
             if owner.consumer is None:
                 # This comes first, because discarding a failure lets the relay publish the events behind it.
                 changed += self._discard_waiting(owner.transactions, by, reason)
+
             for count in actions.apply(owner.transactions, snapshot, self.action, by=by, reason=reason, rate=rate):
                 changed += count
                 on_progress(changed, len(self))
+
             if owner.consumer is None:
                 changed += self._apply_to_orphans(owner.transactions, by, reason)
+
         return Applied(changed)
 
     def _apply_to_orphans(self, outbox: Transactions, by: str, reason: str) -> int:
@@ -143,6 +149,7 @@ def make_plan(
         plan.orphans, plan.waiting = [], []
     if action == "release":  # It applies only to dead letters.
         dead_by = dead_by or _ANY_TIME
+
     for owner in failures.owners:
         cutoff = None if dead_by is None else resolve_time(owner.transactions, dead_by)
         read = partial(actions.take_snapshot, selection=selection, dead_by=cutoff, consumer=owner.consumer, only=only)
@@ -152,18 +159,21 @@ def make_plan(
         if action == "replay" and owner.consumer is None:
             orphans = requeue.find_orphans_by_id(owner.transactions, plan.orphans) if plan.orphans else ()
             plan.old_events += snapshot.old_events + requeue.count_old(owner.transactions, orphans)
+
     return plan
 
 
 def _classify_ids(failures: Failures, plan: Plan, event_ids: Sequence[str]) -> list[str]:
     """Return the IDs of the events that have failed, and add the others to the plan's lists."""
-    states, relay_states = defaultdict[str, set[str]](set), defaultdict[str, set[str]](set)
+    states = defaultdict[str, set[str]](set)
+    relay_states = defaultdict[str, set[str]](set)
     for batch in chunked(event_ids, relay_failures.PAGE_SIZE):
         for transactions, consumer in failures.owners:
             for event_id, state in transactions.read(partial(_read_states, event_ids=batch, consumer=consumer)):
                 states[event_id].add(state)
                 if consumer is None:
                     relay_states[event_id].add(state)
+
     accepted = {"replay": {"DEAD", "RETRY"}, "discard": {"DEAD", "RETRY", _EVENT_DELETED}, "release": {"DEAD"}}
     failed = []
     for event_id in event_ids:
@@ -176,6 +186,7 @@ def _classify_ids(failures: Failures, plan: Plan, event_ids: Sequence[str]) -> l
         else:
             names = sorted(STATE_NAMES.get(state, state) for state in states[event_id])
             plan.left_out[event_id] = " and ".join(names) or NO_SUCH_EVENT
+
     return failed
 
 
@@ -183,6 +194,7 @@ def _read_states(connection: Connection, event_ids: Sequence[str], consumer: str
     """Return pairs of an event ID and one of its states."""
     if consumer is not None:
         return [(row.event_id, row.state) for row in consumer_failures.read_rows(connection, consumer, event_ids)]
+
     given = {relay_failures.normalize_name(event_id): event_id for event_id in event_ids}
     failed = relay_failures.iter_failed_rows(connection, event_ids)
     states = [(row.name, row.state if row.event_id else _EVENT_DELETED) for row in failed]

@@ -96,6 +96,7 @@ def _find_readers(
         with record_failure(f"inbox {database.name}", gaps):
             for name in database.transactions.read(partial(inbox.list_consumers, optional=database.optional)) or ():
                 readers.setdefault(name, _Reader()).inboxes.append(database)
+
             beats += database.transactions.read(heartbeats.read)
 
     now = systems.outboxes[0].transactions.read(clock.read)
@@ -103,11 +104,13 @@ def _find_readers(
     facts = add_consumers(Facts(now), destinations, lambda: beats, resolve_broker)
     if facts.broker_problem:
         gaps.append(Gap(BROKER, facts.broker_problem))
+
     for consumer in facts.consumers:
         reader = readers.setdefault(consumer.name, _Reader())
         reader.destinations |= {name for name in facts.destinations if _may_receive(consumer, name)}
         for beat in consumer.running or consumer.heartbeats[:1]:
             reader.event_types.update(beat.report.event_types)
+
     with_sources = {consumer.name for consumer in facts.consumers}.difference(listed_names)
     return {name: reader for name, reader in readers.items() if reader.destinations or name not in with_sources}
 
@@ -130,6 +133,7 @@ def _count(recipient: Recipient, reader: _Reader, deliveries: Sequence[DeliveryS
     previous = recipient.unrecorded
     if previous is None or not types_by_id:
         return
+
     recipient.unrecorded = None
     with record_failure(f"the inbox of {recipient.name}", gaps):
         find = partial(inbox.find_received, consumer=recipient.name, event_ids=[*types_by_id])

@@ -85,11 +85,15 @@ def requeue(
         DatabaseUnavailableError: The database is unavailable (PB-004).
     """
     check_operator_name(by)
-    matched, requeued, examples = 0, 0, tuple[DeliveryState, ...]()
+    matched = 0
+    requeued = 0
+    examples = tuple[DeliveryState, ...]()
     for chunk in (chunk for batch in batches for chunk in chunked(batch, _BATCH_SIZE)):
-        matched, examples = matched + len(chunk), (*examples, *chunk)[:_MAX_EXAMPLES]
+        matched = matched + len(chunk)
+        examples = (*examples, *chunk)[:_MAX_EXAMPLES]
         if not dry_run:
             requeued += transactions.write(partial(requeue_deliveries, deliveries=chunk, by=by, reason=reason))
+
     return RequeueResult(matched, requeued, examples)
 
 

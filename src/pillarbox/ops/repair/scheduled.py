@@ -23,4 +23,5 @@ def cancel(connection: Connection, event_id: str, *, by: str, reason: str) -> Ca
     ]
     if result and rows:
         write_audit_records(connection, rows, "cancel", by, reason)
+
     return result

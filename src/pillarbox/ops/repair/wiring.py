@@ -31,11 +31,14 @@ def assign_inboxes(outboxes: Mapping[str, Config], inboxes: Sequence[Database]) 
     """Assign each inbox to one outbox, so that no failure is listed twice. The first gets the separate inboxes."""
     if inboxes and not any(config.database for config in outboxes.values()):
         outboxes = {DEFAULT_OUTBOX: Config(database=inboxes[0])}
-    assigned, seen = {}, set()
+
+    assigned = {}
+    seen = set()
     for name, config in outboxes.items():
         location = locate_database(resolve_database(config))  # Outboxes with different table prefixes share an inbox.
         assigned[name] = FailureDatabases(config, with_inbox=location not in seen)
         seen.add(location)
+
     separate = {locate_database(inbox): inbox for inbox in inboxes if locate_database(inbox) not in seen}
     first = next(iter(assigned))
     return assigned | {first: assigned[first]._replace(inboxes=[*separate.values()])}

@@ -122,7 +122,9 @@ def find(
     except DatabaseError as error:
         if search.result.next is None:  # No window has been read, so there is no partial result to return.
             raise
+
         return replace(search.result, error=error.message)
+
     return search.result
 
 
@@ -207,14 +209,17 @@ def find_everywhere(
         for transactions, consumer in failures.owners
         if consumer is not None and before is None
     ]
-    failed, result = tuple(failure for match in matches for failure in match.failures), SearchResult()
+    failed = tuple(failure for match in matches for failure in match.failures)
+    result = SearchResult()
     for outbox in (owner.transactions for owner in failures.owners if owner.consumer is None):
         try:
             result = find(outbox, criteria, limit=limit, before=before, timeout=timeout)
         except InvalidEventIdError:
             if not failed:  # Otherwise the ID is that of another producer.
                 raise
+
         result = _look_up_in_inboxes(result, inboxes)
+
     return replace(result, failures=failed, more_failures=not all(match.complete for match in matches))
 
 

@@ -49,6 +49,7 @@ def open_systems(
     errors = {name: error for name, error in checks.items() if error is not None}
     if setup_error := next((error for error in errors.values() if not isinstance(error, DatabaseError)), None):
         raise setup_error
+
     given_databases = [*map(resolve_database, outboxes.values()), *inboxes]
     outboxes = {name: config for name, config in outboxes.items() if name not in errors}
     with ExitStack() as stack:

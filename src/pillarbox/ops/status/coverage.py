@@ -20,6 +20,7 @@ def list_checked(facts: Facts) -> Iterator[str]:
         yield gettext("a sample of the events for {names}", names=names)
     if names := _join(consumer.name for consumer in facts.consumers if consumer.subscription):
         yield gettext("the lag of {names}", names=names)
+
     if names := _join(
         consumer.name for consumer in facts.consumers if consumer.heartbeats and not consumer.is_parked_unknown
     ):
@@ -30,12 +31,15 @@ def list_not_checked(facts: Facts) -> Iterator[str]:
     """Yield a phrase for each part of the pipeline that could not be examined, with the reason."""
     if facts.mode == "debezium":
         yield gettext("the Debezium connector (run `pillarbox debezium check`)")
+
     if facts.broker_problem:
         yield gettext("consumers on the broker: {reason}", reason=facts.broker_problem)
     elif names := _join(consumer.name for consumer in facts.consumers if not consumer.subscription):
         yield gettext("the lag of {names}: not found on this broker", names=names)
+
     if names := _join(consumer.name for consumer in facts.consumers if consumer.has_events_of_unknown_age):
         yield gettext("how long the events for {names} have waited: the broker does not report it", names=names)
+
     if names := _join(facts.unread_inboxes):
         yield gettext("the handlers and dead letters in {names}: the inbox could not be read", names=names)
     elif names := _join(consumer.name for consumer in facts.consumers if not consumer.heartbeats):
@@ -43,8 +47,10 @@ def list_not_checked(facts: Facts) -> Iterator[str]:
             "the handlers and dead letters of {names}: no heartbeat found; add the database with `--inbox URL`",
             names=names,
         )
+
     if names := _join(consumer.name for consumer in facts.consumers if consumer.may_drop):
         yield gettext("whether {names} missed events: the failure policy can drop or postpone them", names=names)
+
     for consumer in facts.consumers:
         # Only the producer's outbox shows which names are in use, so a consumer's own status cannot find a typo.
         if consumer.has_received_nothing and consumer.source not in facts.destinations:
@@ -53,18 +59,22 @@ def list_not_checked(facts: Facts) -> Iterator[str]:
                 source=consumer.source,
                 name=consumer.name,
             )
+
     if names := _join(
         consumer.name for consumer in facts.consumers if consumer.has_only_failed and not consumer.parked
     ):
         yield gettext("whether the handlers of {names} work: they have only failed in the last hour", names=names)
+
     if facts.forced_prune:
         yield gettext(
             "whether events were processed twice after `prune --force` (run `pillarbox reconcile --applied NAME=SQL`)"
         )
+
     if not (facts.consumers or facts.unread_inboxes):
         yield gettext("whether events are handled: no consumer was found")
     elif names := _join(facts.unconsumed):
         yield gettext("whether the events of {names} are handled: no consumer was found", names=names)
+
     if names := _join(facts.retired):
         yield gettext("{names}: retired by an operator", names=names)
 

@@ -144,6 +144,7 @@ def _find_on_mysql(connection: Connection, lock_waits: Sequence[str]) -> list[Bl
         if session_id in blocker_ids:
             statement = (sql or last_statements.get(session_id) or "")[:500]
             blockers.append(BlockingSession(session_id, user, float(seconds or 0), statement, f"KILL {session_id:d};"))
+
     # If the server does not reveal the blocking session, describe a waiting one instead.
     return blockers or [*table_waiters.values()][:1]
 

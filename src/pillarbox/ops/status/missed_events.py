@@ -36,6 +36,7 @@ def add_missed_events(facts: Facts, read_outbox: Read, inboxes: Mapping[str, Rea
     consumers = [consumer for consumer in facts.consumers if _has_no_lag(consumer, facts)]
     if not (consumers and facts.has_outbox) or not (sample := read_outbox(partial(read_sample, now=facts.now))):
         return facts
+
     sent_between = facts.closed_at("consumer-missed-events"), facts.now - timedelta(seconds=GRACE_SECONDS)
     results = {
         (consumer.name, consumer.source): _compare(
@@ -82,11 +83,13 @@ def _compare(
     received = events and read_inbox(partial(inbox.find_received, consumer=consumer.name, event_ids=event_ids))
     if not received:
         return None
+
     gaps = find_gaps(events, received, names)
     suspects = sorted({event for event, _ in gaps})
     deliveries = read_outbox(partial(read_deliveries, events=suspects)) if suspects else []
     if deliveries is None:
         return None
+
     (after, before), missed = sent_between, dict[str, MissedEvents]()
     for delivery in deliveries:
         is_due = (
@@ -96,9 +99,11 @@ def _compare(
             name = delivery.destination.name
             first = missed.get(name, MissedEvents(name, 0, delivery.event.event_id, since))
             missed[name] = first._replace(events=first.events + 1, since=min(since, first.since))
+
     # RabbitMQ counts fetched messages late, or not at all. The events that seem to be missing may be those messages.
     if 0 < sum(group.events for group in missed.values()) <= sum(beat.report.buffered for beat in consumer.running):
         return None
+
     return [*missed.values()]
 
 
@@ -117,4 +122,5 @@ def find_gaps(
                 last_received[event.event_type, destination] = event.recorded_at
             elif since := last_received.get((event.event_type, destination)):
                 gaps[event, destination] = since
+
     return gaps

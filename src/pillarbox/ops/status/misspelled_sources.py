@@ -26,6 +26,7 @@ def add_misspelled_sources(facts: Facts, read_outbox: Read) -> Facts:
     ]
     if not suspects:
         return facts
+
     used_earlier = read_outbox(read_known_destinations) or ()
     sample = read_outbox(partial(read_sample, now=facts.now)) or ()
     published = {(destination.name, event.event_type) for event in sample for destination in event.destinations}

@@ -81,6 +81,7 @@ def _is_further_consumer(candidate: ConsumerFacts, facts: Facts) -> bool:
     for listed in facts.consumers:
         if listed.name == candidate.name or (listed.is_queue_only and listed.queue == candidate.queue):
             return True
+
     if not facts.broker_problem:
         return False
 

@@ -58,6 +58,7 @@ class PartialReader:
         except tolerate as error:
             if time.monotonic() - started >= _SLOW_SECONDS:
                 self._slow_failures.append(error)
+
             self.errors[name] = error
             return default
 

@@ -49,15 +49,19 @@ def add_consumers(
     from_stats = [(row.destination, row.at + timedelta(minutes=1)) for row in facts.stats if row.destination]
     for name, at in [*((destination.name, at) for destination, at in first_seen.items()), *from_stats]:
         since[name] = min(at, since.get(name, at))
+
     sampled = {destination.name for destination in first_seen}
     destinations = {*first_seen, *(Destination(name) for name in since.keys() - sampled - {OTHER_DESTINATIONS})}
     if len(destinations) > _MAX_DESTINATIONS:  # for example, because each routing key contains an ID
         destinations = {Destination(destination.name) for destination in destinations}
-    heartbeats, started = read_heartbeats(), time.monotonic()
+
+    heartbeats = read_heartbeats()
+    started = time.monotonic()
     report, schemes = _ask_broker(facts, sorted(destinations, key=str), heartbeats, resolve_broker)
     seconds = time.monotonic() - started
     if report.subscriptions:
         heartbeats = read_heartbeats()  # again, because a member may have started while the broker was queried
+
     consumers = combine(heartbeats, report.subscriptions, schemes)
     retired_at = {row.retired_name: row.acted_at for row in reversed(facts.responses) if row.retired_name}
     retired = [consumer for consumer in consumers if _is_retired(consumer, retired_at.get(consumer.name), facts)]
@@ -81,15 +85,19 @@ def add_outdated_broker(facts: Facts, resolve_broker: Callable[[], ResolvedBroke
     # Relays report old tables as an outage. After any other problem, another request would probably time out too.
     if facts.broker_problem and not _is_down_for_all_relays(facts):
         return facts
+
     try:
         if not (broker := resolve_broker()).is_separate_database:
             return facts
+
         with closing(BrokerDatabase(broker.url, _REVISION_TIMEOUT_SECONDS, tries=1)) as database:
             outdated = database.read(partial(find_outdated_tables, part="outbox"))
     except PillarboxError as error:
         return replace(facts, broker_problem=facts.broker_problem or f"[{error.code}] {error.message}")
+
     if outdated is None or outdated in facts.outdated_tables:
         return facts
+
     return replace(facts, outdated_tables=[*facts.outdated_tables, outdated])
 
 
@@ -114,15 +122,19 @@ def _ask_broker(
             return SubscriptionReport(problem=gettext("no broker URL is configured (--broker URL)")), set()
     except PillarboxError as error:
         return SubscriptionReport(problem=f"[{error.code}] {error.message}"), set()
+
     schemes = {beat.report.broker for beat in heartbeats if find_adapter(beat.report.broker) is broker.adapter}
     if _is_down_for_all_relays(facts):
         return SubscriptionReport(problem=gettext("the relays cannot reach the broker")), schemes
+
     known = sorted(group_by_source([beat for beat in heartbeats if beat.report.broker in schemes]))
     if not destinations and not known:
         return SubscriptionReport(), schemes
+
     report = _get_query(tuple(destinations[:_MAX_DESTINATIONS]), tuple(known), _connection_key(broker)).result(broker)
     if len(destinations) > _MAX_DESTINATIONS:
         report = report._replace(problem=gettext("only {count} destinations were examined", count=_MAX_DESTINATIONS))
+
     return report, schemes
 
 
@@ -155,6 +167,7 @@ class _Query:
                     _log.exception("the broker adapter failed to list the consumers")
                     self._report = SubscriptionReport(problem=f"{type(error).__name__}: see the log of this process")
                     self._fresh_until = time.monotonic() + _FAILURE_CACHE_SECONDS
+
             return self._report
 
 

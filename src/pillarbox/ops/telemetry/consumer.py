@@ -83,7 +83,9 @@ class _DatabaseProbe:
             except Exception as error:  # noqa: BLE001 - a custom connection hook may raise anything; /ready reports it
                 problem = str(error) if isinstance(error, PillarboxError) else f"cannot connect: {type(error).__name__}"
                 self._effects_in_doubt, self._problems = None, (problem,)
+
             self.stopped.wait(PROBE_INTERVAL_SECONDS)
+
         self._stack.close()
 
     def _count_effects_in_doubt(self, connection: Connection) -> int:

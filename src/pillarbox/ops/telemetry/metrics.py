@@ -288,6 +288,7 @@ def _outbox_metrics(readings: Mapping[str, BacklogReading]) -> Iterator[Metric]:
             for second_label, value in values.get(name, {}).items()
         ]
         yield _metric(f"pillarbox_outbox_{name}", help_text, labels, samples)
+
     errors = [([outbox], reading.errors) for outbox, reading in readings.items()]
     yield _metric(_REFRESH_ERRORS, "Failed queries for the outbox metrics", ["outbox"], errors)
 
@@ -321,11 +322,13 @@ def _outbox_values(reading: BacklogReading) -> Mapping[str, Mapping[str, float]]
     affected_events: Counter[str] = Counter()
     for finding in reading.findings:
         affected_events[finding.cause] += finding.events or 0
+
     # The most severe findings come first. Iterate in reverse, so that each cause keeps its highest severity.
     severities = {finding.cause: _SEVERITY_VALUES[finding.severity] for finding in reversed(reading.findings)}
     gauges: dict[str, Mapping[str, float]] = {"finding": severities, "finding_events": affected_events}
     if (backlog := reading.backlog) is None:
         return gauges
+
     gauges |= {"refresh_age_seconds": {"": reading.age}, "refresh_duration_seconds": {"": reading.duration}}
     gauges["events"] = {state: count for state, count in backlog.total.by_state.items() if count is not None}
     if backlog.total.waiting is not None:
@@ -335,6 +338,7 @@ def _outbox_values(reading: BacklogReading) -> Mapping[str, Mapping[str, float]]
 
     if "holds" not in backlog.unread:
         gauges["holds"] = dict.fromkeys(_HOLD_REASONS, 0) | dict(backlog.holds)
+
     return {
         **gauges,
         "destination_unsent": {destination.name: destination.waiting for destination in backlog.destinations},

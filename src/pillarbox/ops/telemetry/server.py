@@ -81,6 +81,7 @@ def monitoring_routes(monitor: RelayMonitor, consumers: Sequence[ConsumerCollect
         states = [{"consumer": consumer.name, **consumer.health()._asdict()} for consumer in consumers]
         if states:
             details["consumers"] = states
+
         return _probe_response(all(part[field] for part in (*relays, *states)), relays=relays, **details)
 
     return {
@@ -129,6 +130,7 @@ def serve(address: ListenAddress, routes: Routes) -> Iterator[ListenAddress]:
         server = _Server(address, routes)
     except OSError as error:
         raise ListenError(f"Cannot listen on {address}: {error.strerror or error}.") from error
+
     thread = create_thread(target=server.serve_forever, args=(0.5,), name="pillarbox-http", daemon=True)
     thread.start()
     bound = ListenAddress(address.host, server.server_address[1])
@@ -208,6 +210,7 @@ class _Handler(BaseHTTPRequestHandler):
         else:
             message = f"Not found. Available paths: {', '.join(self.server.routes)}.\n"
             response = Response(404, "text/plain; charset=utf-8", message.encode())
+
         self.send_response(response.status)
         self.send_header("Content-Type", response.content_type)
         self.send_header("Content-Length", str(len(response.body)))

@@ -35,12 +35,14 @@ def import_object(path: str) -> object:
         raise ObjectImportError(f"{path!r} does not name a module and an attribute.")
     if "" not in sys.path:
         sys.path.insert(0, "")  # Python does not put the working directory on the path of a console script.
+
     target = _import_module(module_name)
     for name in attribute.split("."):
         try:
             target = getattr(target, name)
         except AttributeError as error:
             raise ObjectImportError(f"{module_name} has no attribute {attribute!r}.") from error
+
     return target
 
 

@@ -120,8 +120,10 @@ def load(
     for name, layer in layers:
         _merge(merged, layer)
         sources.update({key: _describe_source(name, key) for key, _ in _flatten(layer)})
+
     if path and not explicit_path:
         _check_runs_no_code(path, {key: value for key, value in _flatten(merged) if sources.get(key) == file_source})
+
     return LoadedConfig(_validate(merged, sources), sources, tuple(_unknown_variable_warnings(environ)), path)
 
 
@@ -281,6 +283,7 @@ def _read_file(path: Path) -> dict[str, Any]:
         ) from error
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         raise ConfigError(f"{path} is not valid TOML: {error}.", fix="Fix the syntax at that position.") from error
+
     _check_keys(values, Config, path)
     return values
 
@@ -292,6 +295,7 @@ def _check_keys(values: Mapping[str, Any], model: type[BaseModel], source: Path 
         if name not in model.model_fields:
             known = [*setting_keys(), *(prefix + field for field in model.model_fields)]
             raise ConfigError(f"Unknown setting `{key}` in {source}.", fix=_suggest(key, known))
+
         if key == "outboxes" and isinstance(value, Mapping):
             for outbox, settings in value.items():
                 _check_table(settings, OutboxConfig, source, f"outboxes.{outbox}")
@@ -316,10 +320,12 @@ def _check_owner(path: Path) -> None:
     """
     if sys.platform == "win32":  # os.stat() reports no owner on Windows.
         return
+
     file_status = path.stat()
     for owner in (path.lstat().st_uid, file_status.st_uid):
         if owner not in (0, os.geteuid()):
             raise UntrustedConfigFileError(f"{path.absolute()} is owned by another user (UID {owner}).")
+
     if file_status.st_mode & stat.S_IWOTH or (
         file_status.st_mode & stat.S_IWGRP and not _is_private_group(file_status.st_gid)
     ):
@@ -336,13 +342,16 @@ def _is_private_group(gid: int) -> bool:
     """
     if sys.platform == "win32":
         return False
+
     import grp
     import pwd
 
     try:
-        user, group = pwd.getpwuid(os.geteuid()), grp.getgrgid(gid)
+        user = pwd.getpwuid(os.geteuid())
+        group = grp.getgrgid(gid)
     except KeyError:  # Containers often run with IDs that have no name.
         return False
+
     return gid == user.pw_gid and group.gr_name == user.pw_name and set(group.gr_mem) <= {user.pw_name}
 
 

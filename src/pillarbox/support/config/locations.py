@@ -36,11 +36,13 @@ def with_options(broker: str | PublisherObject, options: Mapping[str, Any] | Non
         return broker
     if not isinstance(options, Mapping):
         raise ConfigError(f"broker_options is a {type(options).__name__}.", fix="Pass a dictionary.")
+
     if not isinstance(broker, str):
         raise ConfigError(
             f"The broker is a {type(broker).__name__}, but broker_options can only be used with a broker URL.",
             fix="Remove broker_options, and configure that object instead.",
         )
+
     return BrokerWithOptions(broker, dict(options))
 
 

@@ -47,6 +47,7 @@ class Section(BaseModel):
         except ValidationError as error:
             if info.context == LOADING:
                 raise
+
             key, problem, value = explain(error)
             # Only a number is shown, because any other value may contain a secret.
             shown = f" (got {value})" if isinstance(value, int | float) else ""

@@ -21,7 +21,8 @@ def map_concurrently(work: Callable[[A], T], arguments: Mapping[str, A]) -> dict
 
     Any other exception is raised after all calls have ended.
     """
-    pending, lock = iter(arguments.items()), threading.Lock()
+    pending = iter(arguments.items())
+    lock = threading.Lock()
     outcomes: dict[str, T | PillarboxError] = {}
     unexpected: list[Exception] = []
 
@@ -43,8 +44,11 @@ def map_concurrently(work: Callable[[A], T], arguments: Mapping[str, A]) -> dict
     threads = [create_thread(target=run, name="pillarbox-outboxes", daemon=True) for _ in range(count)]
     for thread in threads:
         thread.start()
+
     for thread in threads:
         thread.join()
+
     if unexpected:
         raise unexpected[0]
+
     return {name: outcomes[name] for name in arguments}

@@ -21,7 +21,8 @@ def wait_for_future(future: Future[Any], timeout: float | None) -> bool:
 
 async def _wait_on_loop(future: Future[Any], timeout: float | None) -> None:
     # asyncio.wrap_future would cancel the future at the timeout, or log its exception as never retrieved.
-    loop, is_done = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    is_done = asyncio.Event()
 
     def notify(_future: object) -> None:
         with suppress(RuntimeError):  # The loop was closed after the timeout.

@@ -103,6 +103,7 @@ def _read_cgroup_limits() -> Iterator[int]:
         lines = Path("/proc/self/cgroup").read_text().splitlines()
     except OSError:  # not Linux
         return
+
     for _, controllers, path in (line.split(":", 2) for line in lines):
         if controllers in ("", "memory"):  # "" is cgroups v2, and "memory" is cgroups v1.
             root, name = (

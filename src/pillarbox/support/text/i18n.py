@@ -50,6 +50,7 @@ def translate(text: TranslatableText, translations: NullTranslations) -> str:
         template = translations.gettext(text.message_id)
     else:
         template = translations.ngettext(text.message_id, text.plural_id, text.number)
+
     arguments = {
         name: translate(value, translations) if isinstance(value, TranslatableText) else value
         for name, value in text.arguments.items()

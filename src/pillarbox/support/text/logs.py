@@ -41,11 +41,13 @@ def allow_logging_setup() -> Iterator[None]:
     handlers = [handler for handler in logging.root.handlers if handler.name == COMMAND_HANDLER_NAME]
     for handler in handlers:
         logging.root.removeHandler(handler)
+
     try:
         yield
     finally:
         for handler in handlers:
             logging.root.addHandler(handler)
+
         for name, logger in list(logging.root.manager.loggerDict.items()):
             if name.partition(".")[0] == "pillarbox" and isinstance(logger, logging.Logger):
                 logger.disabled = False
@@ -57,12 +59,15 @@ def sanitize(record: logging.LogRecord) -> bool:
         message = record.getMessage()
     except Exception:  # noqa: BLE001 - a log call must not raise, and the log handler reports this formatting error
         return True
+
     safe = printable(mask_text(message)) + ("…" if len(message) > MAX_TEXT else "")
     if safe != message:  # Keep the format string when possible, because error trackers use it to group records.
         record.msg, record.args = safe, ()
+
     if record.exc_info and record.exc_info[1] is not None:
         # logging.Formatter prefers exc_text to exc_info.
         record.exc_text = safe_traceback(record.exc_info[1], record.exc_info[2])
+
     return True
 
 
@@ -91,11 +96,13 @@ class LogRateLimiter:
         if logged_at is not None and now - logged_at < LOG_REPEAT_INTERVAL:
             self._subjects[subject] = (logged_at, suppressed + 1)
             return None
+
         if logged_at is None and len(self._subjects) >= MAX_LOG_SUBJECTS:
             self._subjects = {
                 key: entry for key, entry in self._subjects.items() if now - entry[0] < LOG_REPEAT_INTERVAL
             }
             if len(self._subjects) >= MAX_LOG_SUBJECTS:
                 self._subjects.clear()
+
         self._subjects[subject] = (now, 0)
         return suppressed

@@ -76,12 +76,15 @@ def mask_whole_url(url: str) -> str:
         return url[:9] + (MASK if url[9:].lower().startswith("database+") else mask_whole_url(url[9:]))
     if url in ("", "database") or _OBJECT_NAME.fullmatch(url) or (":" in url and _are_hosts(url)):
         return url
+
     match = _SCHEME.match(url)
     prefix = match[0] if match else ""
-    scheme, rest = prefix.partition(":")[0].partition("+")[0].lower(), url[len(prefix) :]
+    scheme = prefix.partition(":")[0].partition("+")[0].lower()
+    rest = url[len(prefix) :]
     if scheme in _FILE_SCHEMES and (not prefix.endswith("//") or rest.startswith("/") or "@" not in rest):
         path, separator, query = rest.partition("?")
         return prefix + path + separator + _mask_query(query)
+
     if not prefix.endswith("//"):
         return MASK
 
@@ -90,14 +93,17 @@ def mask_whole_url(url: str) -> str:
     # If the last "@" is inside an option, as in "?password=a@b", what looks like the host may be part of a secret.
     if "=" in credentials.partition("?")[2]:
         return prefix + MASK
+
     location, separator, query = location.partition("?")
     hosts, slash, path = location.partition("/")
     if not _are_hosts(hosts):
         return prefix + MASK
+
     path = slash + path
     path_may_be_shown = scheme in _NAMED_PATH_SCHEMES or hosts in _DOCUMENTATION_HOSTS
     if path not in _SAFE_PATHS and not (path_may_be_shown and _PATH.fullmatch(path)):
         path = f"/{MASK}"
+
     user_info = _mask_credentials(credentials, scheme) + at_sign if at_sign else ""
     return prefix + user_info + hosts + path + separator + _mask_query(query)
 
@@ -156,15 +162,18 @@ def _mask_credentials(credentials: str, scheme: str) -> str:
 
 
 def _mask_query(query: str) -> str:
-    parts, after_secret = [], False
+    parts = []
+    after_secret = False
     for option in query.split("&") if query else ():
         name, equals, value = option.partition("=")
         if equals and _is_safe_option(name, value):
             parts.append(option)
             continue
+
         # After a hidden value, an unknown name may be the rest of a password that contains "&".
         parts.append(f"{name}={MASK}" if equals and not after_secret and _OPTION_NAME.fullmatch(name) else MASK)
         after_secret = True
+
     return "&".join(parts)
 
 

@@ -72,12 +72,14 @@ class OpenConnection:
         connection = self.connection
         if connection.closed:
             return
+
         try:
             if dialect_of(connection).has_server and not connection.invalidated:
                 if may_be_broken:
                     connection.invalidate()  # close() would leave the session open if its rollback failed
                 else:
                     connection.detach()  # the engine's pool must not reuse a session that has these timeouts
+
             connection.close()
         except SQLAlchemyError as error:
             _log.debug("closing a database connection failed: %s", error)
@@ -139,12 +141,14 @@ class ConnectionPool:
                     self._lent[borrower] = self._free.pop()
                 if opened := self._lent.get(borrower):
                     return opened
+
                 if self._may_connect(borrower, has_waited=has_waited):
                     self._waiting.pop(borrower, None)
                     turn = self._lent[borrower] = None
                     self._progress_at = time.monotonic()
                 else:
                     turn = self._waiting[borrower] = Future()  # An existing key keeps its position.
+
             if turn is None:
                 self._connect(borrower, connect, is_retry=has_tried)
                 has_tried = True
@@ -167,14 +171,17 @@ class ConnectionPool:
         except SQLAlchemyError as error:
             with self._lock:
                 del self._lent[borrower]
-                now, count = time.monotonic(), len(self._free) + sum(map(bool, self._lent.values()))
+                now = time.monotonic()
+                count = len(self._free) + sum(map(bool, self._lent.values()))
                 # Another borrower's attempt may still succeed. Rely on that only once: if the server does not answer,
                 # some attempt is always in progress.
                 may_get_connection = count or (self._lent and not is_retry)
                 if not may_get_connection or borrower.must_give_up():
                     raise
+
                 self._connect_after = now + CONNECT_RETRY_SECONDS
                 should_log = count and self._log_limiter.allow("refused", now) is not None
+
             if should_log:
                 template = "cannot open another database connection, so the consumers continue with %d: %s"
                 _log.warning(template, count, describe_database_error(error))
@@ -190,6 +197,7 @@ class ConnectionPool:
             opened = self._lent.pop(borrower, None)
             if opened is None or is_closed:
                 return
+
             self._progress_at = time.monotonic()
             if self._waiting:
                 first = next(iter(self._waiting))
@@ -197,6 +205,7 @@ class ConnectionPool:
                 self._waiting.pop(first).set_result(None)
             else:
                 self._free.append(opened)
+
         if self._is_closed:
             self.close_free()
 

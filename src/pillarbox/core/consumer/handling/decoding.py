@@ -133,6 +133,7 @@ def make_received(message: Message, payload_type: Any, *, redelivered: bool, att
     aggregate = None
     if message.aggregate_type is not None and message.aggregate_id is not None:
         aggregate = (message.aggregate_type, message.aggregate_id)
+
     return Received(
         id=message.event_id,
         type=message.event_type,
@@ -167,6 +168,7 @@ def decode_payload(message: Message, payload_type: Any) -> Any:
         return _decode_json(message, payload_type)
     if payload_type is Any or payload_type is object:
         return message.payload
+
     raise DeserializationError(
         f"Event {message.event_id} of type {message.event_type!r} is {message.content_type!r}, which cannot be decoded "
         f"into {getattr(payload_type, '__name__', payload_type)!s}.",
@@ -189,6 +191,7 @@ def _decode_with_codec(message: Message, codec: Codec, into: Any) -> Any:
             f"Version {message.schema_version} of {message.event_type!r} has an upcaster, but is not JSON.",
             fix="Remove the upcaster, and give the new fields default values in the schema.",
         )
+
     try:
         return codec.decode(message.payload, into)
     except (PillarboxError, MemoryError):
@@ -211,6 +214,7 @@ def _decode_json(message: Message, payload_type: Any) -> Any:
                 f"The event has the older version {message.schema_version}. Convert it in a function with"
                 f" @upcaster({payload_type.__name__}, version={version}), or give the new fields default values."
             )
+
         raise
 
 
@@ -218,6 +222,7 @@ def _upcast_body(message: Message, payload_type: Any) -> bytes:
     """Return the body, converted to the schema version of ``payload_type``."""
     if not needs_upcast(payload_type, message.event_type, message.schema_version):
         return message.payload
+
     data = decode_plain(message.payload, event_type=message.event_type)
     try:
         return encode(upcast(payload_type, data, message.schema_version), event_type=message.event_type)

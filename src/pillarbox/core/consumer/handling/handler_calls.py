@@ -91,13 +91,17 @@ def run_in_middleware(middleware: Sequence[Middleware], call: HandlerCall, handl
             context = make_context(call)
             if not isinstance(context, AbstractContextManager):
                 raise TypeError(f"The middleware {make_context!r} did not return a synchronous context manager.")
+
             stack.enter_context(context)
+
         try:
             result = handler()
         except BaseException as error:
             failure = error
             raise
+
         return result
+
     raise failure
 
 
@@ -113,12 +117,15 @@ async def run_async_in_middleware(
                 await stack.enter_async_context(context)
             else:
                 stack.enter_context(context)
+
         try:
             result = await handler()
         except BaseException as error:
             failure = error
             raise
+
         return result
+
     raise failure
 
 

@@ -136,9 +136,11 @@ class TaskInterrupter:
         except asyncio.CancelledError as error:
             if self._interrupted:
                 raise HandlerInterrupted from None
+
             worker_task = asyncio.current_task(self._task.get_loop())
             if worker_task is not None and worker_task.cancelling():
                 raise
+
             # The cancellation came from inside the handler. Fail only this event, and keep the consumer running.
             raise RuntimeError("The handler awaited a task or future that was cancelled.") from error
 
@@ -235,6 +237,7 @@ class HandlerWatchdog:
                 raise
         finally:
             del self._calls[id(call)]
+
         if interruption is not None:
             raise interruption
 
@@ -264,6 +267,7 @@ class HandlerWatchdog:
         _log.error("consumer %s: the handler %s %s:\n%s", self._consumer, call.name, status, stack)
         if not already_reported:
             self._on_timeout()
+
         try:
             call.interrupt(
                 HandlerTimeoutError(f"The handler {call.name} took longer than {timeout:g} s."), force=already_reported

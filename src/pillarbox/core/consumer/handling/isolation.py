@@ -55,6 +55,7 @@ class Isolation:
         """Set the level of the next transactions. On PostgreSQL, or if the level is unchanged, this sends nothing."""
         if level == self._level:
             return
+
         driver_connection = connection.connection.dbapi_connection
         assert driver_connection is not None
         try:
@@ -64,7 +65,9 @@ class Isolation:
             connection.invalidate(error)  # Its level is unknown now.
             if isinstance(error, connection.dialect.loaded_dbapi.Error):
                 raise level_error(error) from error
+
             raise
+
         self._level = level
 
     def record_error(self, error: BaseException) -> None:

@@ -43,8 +43,10 @@ def pin_inbox_schema(connection: Connection, is_handler_running: Callable[[], bo
     else:
         schema = execute(connection, "SELECT DATABASE()").scalar()
         restore = (f"USE {quote(schema or '')}",)
+
     if schema is None:  # The inbox is not installed, which `InboxConnection.check` reports.
         return
+
     connection.info[_RESTORE_KEY], qualifier = restore, quote(schema)
     connection.info[QUALIFY_KEY] = partial(_qualify_cached, schema=qualifier)
 
@@ -52,6 +54,7 @@ def pin_inbox_schema(connection: Connection, is_handler_running: Callable[[], bo
     def qualify_tables(_connection: Any, _cursor: Any, sql: str, parameters: Any, *_: Any) -> tuple[str, Any]:
         if is_handler_running():
             return sql, parameters
+
         return (_qualify_cached if len(sql) <= MAX_CACHED_SQL_LENGTH else _qualify)(sql, qualifier), parameters
 
 

@@ -111,6 +111,7 @@ class MessageParser:
             return incoming
         if incoming.properties:
             incoming = incoming._replace(headers={**incoming.properties, **incoming.headers})
+
         try:
             return self.parse(incoming)
         except MalformedMessageError:  # `prepare` raises it again in a worker, which applies the failure policy.
@@ -128,9 +129,11 @@ class MessageParser:
         if is_unparsed(incoming.headers):
             self.parse(incoming)
             raise DeserializationError("The message is not stored under its event ID yet.", fix="Wait for the retry.")
+
         _check_complete(incoming, OversizedMessageError)
         if ORIGINAL not in incoming.headers:
             return incoming
+
         headers = incoming.headers.copy()
         original = headers.pop(ORIGINAL)
         if incoming.payload is None:
@@ -139,7 +142,9 @@ class MessageParser:
                 parsed = self.parse(incoming._replace(headers=original_headers, key=key))
             except MalformedMessageError as error:  # Another release could parse it, so it keeps holding its key.
                 raise DeserializationError(error.message, fix=error.fix) from error
+
             incoming, headers[CONTENT_TYPE] = incoming._replace(payload=parsed.payload), parsed.headers[CONTENT_TYPE]
+
         return incoming._replace(headers=headers, body=incoming.payload or b"")
 
     def parse(self, incoming: IncomingMessage) -> IncomingMessage:
@@ -152,8 +157,10 @@ class MessageParser:
                 f"A message on {incoming.source!r} cannot be parsed: {format_reason(error).rstrip('.')}.",
                 fix="Correct the producer or the @consumer.message_parser function, and replay the dead letter.",
             ) from error
+
         if not headers.get(TYPE) and not incoming.body and KAFKA_NULL_VALUE in incoming.headers:
             raise TombstoneError(f"A record on {incoming.source!r} has a null value and no event type.")
+
         headers[ID] = headers.get(ID) or incoming.headers.get(KAFKA_POSITION, "")
         if missing := [name for name, header in (("event ID", ID), ("event type", TYPE)) if not headers.get(header)]:
             raise MalformedMessageError(
@@ -161,6 +168,7 @@ class MessageParser:
                 fix=f"Return the {' and the '.join(missing)} from a @consumer.message_parser function,"
                 " and replay the dead letter.",
             )
+
         assign_event_id(headers, key, incoming.source)
         headers[CONTENT_TYPE] = detect_json(headers[CONTENT_TYPE], payload)
         headers[ORIGINAL] = json.dumps([incoming.headers, incoming.key])
@@ -170,6 +178,7 @@ class MessageParser:
         headers, payload, key = read_standard_formats(incoming.headers, incoming.body, incoming.key)
         if self.function is None:
             return headers, payload, key
+
         visible_headers = headers | incoming.headers
         visible_headers.pop(UNPARSED_AT, None)
         message = ForeignMessage(payload, visible_headers, incoming.source, headers.get(ID), headers.get(TYPE), key)
@@ -178,23 +187,29 @@ class MessageParser:
             headers[ID] = _to_text("id", result.id)
         if result.type is not None:
             headers[TYPE] = check_name("event type", result.type)
+
         if isinstance(result.payload, bytes):
             payload = result.payload
         elif result.payload is not None:
             payload, headers[CONTENT_TYPE] = encode(result.payload, event_type=headers.get(TYPE, "")), JSON
+
         return headers, payload, key if result.key is None else _to_text("key", result.key)
 
     def _call(self, function: ParseFunction, message: ForeignMessage) -> ParsedMessage:
         result = function(message)
         if not isinstance(result, ParsedMessage):
             raise TypeError(f"the parser must return a ParsedMessage, not {type(result).__name__}")
+
         for value in (result.id, result.key):  # Such a value may be equal for different messages.
             if isinstance(value, str) and "\ufffd" in value and value not in (message.id, message.key):
                 raise ValueError("the parser returns an ID or key with U+FFFD, which replaces bytes that are not UTF-8")
+
         if result.id not in (None, message.id) and not self._has_stable_ids:
             if function(message).id != result.id:
                 raise ValueError("the parser returns a new ID for each call, so duplicates would not be recognized")
+
             self._has_stable_ids = True
+
         return result
 
 
@@ -208,20 +223,24 @@ def _limit_size(incoming: IncomingMessage) -> IncomingMessage:
     """Remove the headers or the key that are too large to store. The event ID was derived from the whole message."""
     if len(encode_json((incoming.headers, incoming.key))) <= MAX_RECEIVED_HEADERS_BYTES:
         return incoming
+
     # Another producer's key is stored twice, so no message whose key is larger than this can be handled.
     key = incoming.key if len(encode_json(incoming.key)) <= MAX_RECEIVED_HEADERS_BYTES // 2 else None
     removed = [] if key is incoming.key else ["the key"]
     sizes = {name: len(encode_json((name, text))) for name, text in incoming.headers.items() if name != ORIGINAL}
-    headers, room = dict[str, str](), MAX_RECEIVED_HEADERS_BYTES // 4
+    headers = dict[str, str]()
+    room = MAX_RECEIVED_HEADERS_BYTES // 4
     for name in sorted(sizes, key=lambda name: (name not in _KEPT_FIRST, sizes[name])):
         if sizes[name] <= room:
             headers[name], room = incoming.headers[name], room - sizes[name]
         else:
             removed.append(f"the header {name[:50]!a} ({sizes[name]:,} bytes)")
+
     more = f" and {len(removed) - 3:,} more headers" if len(removed) > 3 else ""
     headers[_CUT_OFF] = ", ".join(removed[:3] or ["the original headers and key"]) + more
     if is_unparsed(headers):  # Its ID is derived from its content, so the removed parts must still count.
         headers[f"{_CUT_OFF}Hash"] = derive_id_from_content(incoming.headers, b"", incoming.key, incoming.source)
+
     return incoming._replace(headers=headers, key=key)
 
 

@@ -87,14 +87,18 @@ class SignatureReader:
             role = self._choose_role(parameter, annotation)
             if role is None:
                 continue
+
             roles.append((parameter.name, role))
             if parameter.kind is parameter.POSITIONAL_ONLY:
                 positional_only.add(parameter.name)
+
             if role in ("event", "events"):
                 received = get_args(annotation)[0] if role == "events" else annotation
                 payload_type = get_args(received)[0] if get_args(received) else None
+
             if role == "session" and annotation not in (Session, AsyncSession):
                 session_class = cast("type[Any]", annotation)
+
         self._refuse_dependencies(supplied_names={name for name, _ in roles})
         self._check_role_counts([role for _, role in roles])
         return HandlerSignature(tuple(roles), payload_type, frozenset(positional_only), session_class)
@@ -105,11 +109,13 @@ class SignatureReader:
             raise InvalidHandlerError(
                 f"The handler {self._name!r} is a generator, so its body would never run.", fix="Remove the `yield`."
             )
+
         if inspect.iscoroutinefunction(routine) and not self._kind.asynchronous:
             raise InvalidHandlerError(
                 f"The handler {self._name!r} is async, but the consumer's engine is not.",
                 fix="Give the consumer an AsyncEngine, or write `def` and take a sync Session or Connection.",
             )
+
         if self._kind.asynchronous and not inspect.iscoroutinefunction(routine):
             raise InvalidHandlerError(
                 f"The handler {self._name!r} is not async, so it would block the consumer's event loop.",
@@ -127,11 +133,13 @@ class SignatureReader:
             raise InvalidHandlerError(
                 f"The handler {self._name!r} has no readable signature: {error}.", fix="Wrap it in a Python function."
             ) from error
+
         empty = inspect.Parameter.empty
         parameters = [item for item in parameters if item.annotation is not empty or item.default is empty]
         if len(parameters) == 1 and parameters[0].annotation is empty:
             annotation = list[Received] if self._kind.batched else self._kind.event_class
             return [parameters[0].replace(annotation=annotation)]
+
         return parameters
 
     def _resolve_annotation(self, parameter: inspect.Parameter) -> object:
@@ -141,10 +149,12 @@ class SignatureReader:
                 f"The parameter {parameter.name!r} of handler {self._name!r} is not annotated with {self._expected}.",
                 fix=self._fix,
             )
+
         function = inspect.unwrap(self._function)
         global_names = getattr(getattr(function, "__func__", function), "__globals__", {})
         if not global_names and not inspect.isroutine(function):
             global_names = getattr(type(function).__call__, "__globals__", {})
+
         # Resolve only this parameter, so that a return type imported under TYPE_CHECKING causes no error.
         holder = SimpleNamespace(__annotations__={parameter.name: parameter.annotation})
         try:
@@ -163,6 +173,7 @@ class SignatureReader:
             return "event"
         if kind.batched and get_origin(annotation) in (list, Sequence) and _is_received(get_args(annotation)[0]):
             return "events"
+
         # Subclasses of Session are allowed because libraries such as SQLModel define their own.
         is_session = isinstance(annotation, type) and issubclass(annotation, (Session, AsyncSession))
         if is_session or annotation in (Connection, AsyncConnection):
@@ -174,9 +185,12 @@ class SignatureReader:
                     f"engine is {expected}.",
                     fix=f"Annotate it with {kind.session_annotations}.",
                 )
+
             return "session" if is_session else "connection"
+
         if parameter.default is not parameter.empty:
             return None
+
         annotation_name = annotation.__qualname__ if isinstance(annotation, type) else str(annotation)
         raise InvalidHandlerError(
             f"The parameter {parameter.name!r} of handler {self._name!r} is annotated {annotation_name}, "
@@ -202,6 +216,7 @@ class SignatureReader:
                 f"The handler {self._name!r} must take exactly one {self._kind.event_annotation} parameter, "
                 f"but takes {event_parameters}."
             )
+
         if len(roles) > 2:
             raise InvalidHandlerError(
                 f"The handler {self._name!r} takes more than one Session or Connection, but runs in one transaction."

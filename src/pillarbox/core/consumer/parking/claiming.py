@@ -84,27 +84,35 @@ class HoldClaimer:
 
     def claim_due_holds(self, inbox: InboxConnection) -> None:
         """If a search is due, claim as many holds as the budget allows, and schedule the next search."""
-        started_at, may_start = self._monotonic(), self._queue.may_start()
+        started_at = self._monotonic()
+        may_start = self._queue.may_start()
         with self._queue.workflow() as work:
             if work.budget.next_search_at(started_at, may_start=may_start) > started_at:
                 return
-            limits, busy_hashes = work.budget.begin_search(started_at, may_start=may_start), work.list_busy_hashes()
+
+            limits = work.budget.begin_search(started_at, may_start=may_start)
+            busy_hashes = work.list_busy_hashes()
             crashes = [claim.crashes for claim in work.claims.values() if claim.crashes]
+
         is_idle = started_at - self._active_at >= IDLE_SECONDS and self._reviewed_at > -inf
         if self._capacity.problem or self._outage.reason or not self._queue.is_empty:
             self._active_at = started_at
         elif is_idle and not self._context.hold_watch.must_poll:
             return
+
         self._suspects = Counter(map(count_allowed_suspects, crashes))
         self._skipped_until = {key: until for key, until in self._skipped_until.items() if until > started_at}
         holds = self._claim(inbox, limits, busy_hashes | self._skipped_until.keys())
         if holds:
             faultpoints.reach("consumer.after-claim")
+
         runnable = _park_parsed_messages(holds, self._context.handlers.parser, self._claimant, inbox)
         with self._queue.workflow() as work:
             work.add_claimed(runnable, self._context.handlers.mode_of, started_at, self._monotonic())
+
         if len(runnable) < len(holds):
             self.search_after(0.0)
+
         self.search_after(min(self._skipped_until.values(), default=inf) - self._monotonic())
 
     def count_shared_events(self, inbox: InboxConnection) -> None:
@@ -112,13 +120,16 @@ class HoldClaimer:
         with self._queue.workflow() as work:
             if work.sharing.count_at > self._monotonic():
                 return
+
         try:
             events = inbox.read(partial(self._claimant.count_shared_events, most_per_key=work.sharing.most_per_key))
         except Exception as error:  # A custom connection hook may raise anything.
             if is_bug(error):
                 raise
+
             self._queue.wait_for_database(self._outage.record_failure(error))
             return
+
         with self._queue.workflow() as work:
             work.sharing.record_count(events, self._monotonic())
 
@@ -129,28 +140,35 @@ class HoldClaimer:
                 inbox.write(
                     lambda connection: execute(connection, "UPDATE pillarbox_inbox_hold SET crashes = 0 WHERE 1 = 0")
                 )
+
             hashes = inbox.read(partial(self._find_due, limits=limits, excluded=excluded))
             if self._scheduled_in_future:
                 inbox.write(partial(self._claimant.correct_schedules, hashes=self._scheduled_in_future))
                 self._scheduled_in_future = []
+
             page_size = min(PAGE_SIZE, _MAX_EVENTS_PER_TRANSACTION // max(1, len(hashes)))
             claim = partial(self._claimant.claim, hashes=hashes, delay_of=self._choose_delay, page_size=page_size)
             holds = inbox.write(claim) if hashes else []
         except Exception as error:  # A custom connection hook may raise anything.
             if is_bug(error):
                 raise
+
             if classify_error(error) is ErrorKind.LOCK_CONFLICT and hashes and inbox.dialect.has_row_locks:
                 self._skipped_until |= dict.fromkeys(hashes, self._monotonic() + self._claimant.lease)
             else:
                 self._queue.wait_for_database(self._outage.record_failure(error))
+
             self.search_after(0.0)
             return []
+
         if not self._queue.needs_database():  # Otherwise the buffered events show whether the outage has ended.
             self._outage.record_success()
+
         # One miss usually means that another process was faster. If both then skipped the hold, its key would wait.
         missed = set(hashes).difference(hold.key_hash for hold in holds)
         for key_hash in missed & self._missed:
             self._skipped_until.setdefault(key_hash, self._monotonic() + POLL_SECONDS)
+
         self._missed = self._missed | missed if missed else set()
         return holds
 
@@ -169,6 +187,7 @@ class HoldClaimer:
         if self._awaited_handlers:
             hashes = self._claimant.find_waiting_for(connection, self._awaited_handlers, most + 1)
             upcoming[ClaimKind.HELD] += [(key_hash, 0.0) for key_hash in hashes if key_hash not in excluded]
+
         for hold in scheduled:
             upcoming[ClaimKind.RETRY if hold.is_retry else ClaimKind.HELD].append((hold.key_hash, hold.due_in))
 
@@ -186,6 +205,7 @@ class HoldClaimer:
             result += due
             if len(holds) > len(due):
                 self.search_after(holds[len(due)][1], kind)
+
         return result
 
     def _adjust_to_shared_holds(
@@ -200,6 +220,7 @@ class HoldClaimer:
 
         if found_shared and unused < limits[ClaimKind.HELD]:
             return {**limits, ClaimKind.HELD: unused}
+
         return limits
 
     def _review(self, connection: Connection) -> None:
@@ -213,25 +234,31 @@ class HoldClaimer:
         self._scheduled_in_future = self._claimant.find_scheduled_in_future(connection) if usage.events else []
 
     def _find_awaited(self, connection: Connection) -> list[str]:
-        names, unknown_types = self._claimant.find_missing_handlers(connection), self._context.unknown_types
+        names = self._claimant.find_missing_handlers(connection)
+        unknown_types = self._context.unknown_types
         return [name for name in names if unknown_types.can_finish(connection, name, self._claimant.sources)]
 
     def _choose_delay(self, hold: Hold) -> float | None:
         """Return 0 to claim a locked hold, the seconds by which to postpone it, or None to leave it as it is."""
-        now, lease = self._monotonic(), self._claimant.lease
+        now = self._monotonic()
+        lease = self._claimant.lease
         if hold.due_in is None:
             return None
+
         if hold.claim:
             if hold.due_in > 0 or not self._is_abandoned(hold, now):
                 return None
         elif hold.due_in > 0 and hold.missing_handler not in self._awaited_handlers:
             return None
+
         if hold.crashes:
             remaining = self._started_at + required_uptime(hold.crashes, lease) - now
             allowed = count_allowed_suspects(hold.crashes)
             if remaining > 0 or self._suspects[allowed] >= allowed:
                 return min(max(remaining, POLL_SECONDS), lease)
+
             self._suspects[allowed] += 1
+
         return 0.0
 
     def _is_abandoned(self, hold: Hold, now: float) -> bool:
@@ -285,9 +312,12 @@ class LeaseRenewer:
         lease = self._claimant.lease
         while not self._stopped.wait(lease / 10):
             with self._queue.workflow() as work:
-                now, claims = self._monotonic(), work.claims.copy()
+                now = self._monotonic()
+                claims = work.claims.copy()
+
             if not any(now - claim.renewed_at >= lease / 10 for claim in claims.values() if not claim.is_lost):
                 continue
+
             renew = partial(self._claimant.renew, hashes=[key for key, claim in claims.items() if not claim.is_lost])
             try:
                 renewed, lost = self._with_connection(partial(InboxConnection.write, work=renew))
@@ -295,13 +325,17 @@ class LeaseRenewer:
                 reason = describe_database_error(error)
                 _log.info("consumer %s: could not renew its claims: %s", self._claimant.consumer, reason)
                 continue
+
             for key_hash in renewed:
                 claims[key_hash].renewed_at = now
+
             with self._queue.workflow() as work:
                 lost = {key_hash for key_hash in lost if work.is_running(claims[key_hash])}
+
             if lost:
                 template = "consumer %s: %d claims expired while their handlers ran, so the events may run twice"
                 _log.warning(template, self._claimant.consumer, len(lost))
+
             for key_hash in lost:
                 claims[key_hash].is_lost = True
 
@@ -324,22 +358,26 @@ def _park_parsed_messages(
         if not events:
             remaining.append(hold)
             continue
+
         try:
             inbox.write(partial(_replace, claimant=claimant, key_hash=hold.key_hash, events=events))
         except Exception as error:  # noqa: BLE001 - a worker schedules a retry of the hold
             template = "consumer %s: could not store %d replayed messages under their event IDs: %s"
             _log.warning(template, claimant.consumer, len(events), describe_database_error(error))
             remaining.append(hold)
+
     return remaining
 
 
 def _parse(parked: ParkedEvent, parser: MessageParser) -> NewEvent | None:
     if parked.is_recorded or not is_unparsed(parked.headers):
         return None
+
     try:
         parsed = parser.parse(IncomingMessage(parked.source, parked.headers, parked.body, parked.key, None, True))
     except MalformedMessageError:  # A worker reports the error, and makes the message a dead letter again.
         return None
+
     event_id = read_event_id(parsed.headers)
     key_hash = hash_event_id(event_id) if parsed.key is None else hash_key(parked.source, parsed.key)
     return NewEvent(key_hash, event_id, parked.source, parked.origin, parsed.key, parsed.headers, parked.body)

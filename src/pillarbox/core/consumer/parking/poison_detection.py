@@ -78,7 +78,8 @@ def is_crash_loop(connection: Connection, consumer: str) -> bool:
 
     A process that died soon after its start looks like one that has just started, as this process has. Both count.
     """
-    age, interval = dialect_of(connection).seconds_since("seen_at"), heartbeats.INTERVAL_SECONDS
+    age = dialect_of(connection).seconds_since("seen_at")
+    interval = heartbeats.INTERVAL_SECONDS
     sql = (
         f"SELECT {age}, report FROM pillarbox_inbox_consumer WHERE consumer = ?"
         f" ORDER BY seen_at DESC LIMIT {_MAX_HEARTBEATS}"
@@ -88,6 +89,7 @@ def is_crash_loop(connection: Connection, consumer: str) -> bool:
         report = msgspec.json.decode(text, type=heartbeats.Report)
         if not report.stopped and seconds < MAX_RESTART_GAP_SECONDS:
             crashes += seconds > 2 * interval or report.uptime < interval
+
     return crashes > RESTARTS_BEFORE_DETECTION
 
 
@@ -124,11 +126,14 @@ class PoisonDetector:
             holds_key = self._context.failures.keep_order
             failure = Failure(_DEAD_LETTER_REASON, job.attempts, None, holds_key=holds_key, cause="crash-loop")
             return [(job, Park(failure))]
+
         if not self._enter(job, is_suspect=crashes >= CRASHES_BEFORE_ISOLATION):
             return [(job, _POSTPONE_BRIEFLY) for job in jobs]
+
         if job is self._suspect:
             template = "consumer %s: %d processes crashed while handling %s; trying it in isolation"
             _log.warning(template, self._context.name, crashes, job.incoming)
+
         return []
 
     def leave(self, jobs: Sequence[Job]) -> None:
@@ -147,5 +152,6 @@ class PoisonDetector:
                     return False
                 if is_suspect:
                     self._isolated_until = now + ISOLATION_TIMEOUT_SECONDS
+
             self._busy_workers += 1
             return True

@@ -59,18 +59,22 @@ class RunPolicy:
     def start(self, step: Step, now: float) -> list[Job]:
         """Take the jobs for the result of `choose_step`. There are none if another consumer has taken the worker."""
         first = self._scheduler.ready[step][0].jobs[0]
-        atomic, retries = first.atomic, self.retries.slots
+        atomic = first.atomic
+        retries = self.retries.slots
         if not self.slots.acquire(now, atomic=atomic, guaranteed=self._is_guaranteed(atomic, first.is_retry)):
             return []
+
         if first.is_retry and not retries.acquire(now, atomic=atomic, guaranteed=not retries.busy):
             self.slots.release(atomic=atomic)
             return []
+
         self._turns.remove(step)
         self._turns.append(step)
         jobs = self._scheduler.take(now, self.batch, step)
         for job in jobs:
             job.started_at = now
             self.running[job] = None
+
         self.progress_at = now
         return jobs
 

@@ -65,6 +65,7 @@ def inspect_tables(connection: Connection, naming: Naming) -> TableInfo:
             f"The outbox uses the hash {meta.hash_name!r} in mode {meta.mode!r}; this release writes "
             f"{HASH_NAME!r} in the modes {', '.join(sorted(modes.KNOWN))}."
         )
+
     return TableInfo(meta.partitions, _uses_utf8mb3(connection), naming)
 
 
@@ -91,23 +92,28 @@ def translate_insert_error(error: BaseException, connection: Connection) -> Pill
         return _charset_error(str(error))
     if not isinstance(error, DBAPIError) or classify_error(error) is ErrorKind.LOCK_CONFLICT:
         return None
+
     if isinstance(error, IntegrityError) and "event_id" in str(error.orig):
         return InvalidEventError(
             "The outbox already contains an event with this id.", fix="Omit the ID, or use a new one."
         )
+
     if "_ready_partition" in str(error.orig):  # The start of the constraint's name depends on the table prefix.
         return SchemaMismatchError(
             "The number of partitions of this outbox changed after this process started.", fix="Restart the process."
         )
+
     if error.orig is not None and error.orig.args[:1] == (_PACKET_TOO_LARGE,):
         return PayloadTooLargeError(
             f"The server refuses a statement of this size: {server_message(error, connection.engine.url)}.",
             fix="Raise max_allowed_packet, or store the body elsewhere and send a reference.",
         )
+
     if classify_error(error) is ErrorKind.NO_TABLE:  # inspect_tables() found them, so they have disappeared since.
         return TablesMissingError(
             f"The outbox's tables can no longer be found: {server_message(error, connection.engine.url)}.",
             fix='If the search_path was changed, name their schema: Outbox(schema="public"). '
             "If they were dropped, run `pillarbox init`.",
         )
+
     return None if classify_error(error) is ErrorKind.UNKNOWN else translate_error(error, connection.engine.url)

@@ -161,7 +161,9 @@ def count_held(connection: Connection, row: FailureRow) -> int:
 
 def count_possibly_delivered(connection: Connection, rows: Sequence[FailureRow]) -> int:
     """Count the events that the broker may have received, judging by their current and earlier failures."""
-    row_ids, replay, attempt = sorted({row.id for row in rows}), outbox_repair.c, outbox_attempt.c
+    row_ids = sorted({row.id for row in rows})
+    replay = outbox_repair.c
+    attempt = outbox_attempt.c
     replays = select(replay.id, replay.destination_no).where(
         replay.id.in_(row_ids), replay.cause.in_(_POSSIBLY_DELIVERED)
     )
@@ -192,26 +194,33 @@ def _iter_filtered(
     conditions: list[ColumnElement[bool]] = [] if include_deleted else [_event.event_id.is_not(None)]
     if criteria.without_event:
         conditions = [_event.event_id.is_(None)]
+
     if criteria.key is not None:
         # Compare the hash first, to read fewer events. An unordered event's key_hash is not derived from its key, so
         # all rows with the UNORDERED flag must pass this comparison.
         conditions.append(or_(_parked.key_hash == hash_of(criteria.key), _parked.key_hash >= UNORDERED))
         conditions.append(_event.event_key == criteria.key)
+
     if criteria.event_type is not None:
         conditions.append(_event.event_type == criteria.event_type)
     if criteria.destination is not None:
         conditions.append(_may_match_destination(criteria.destination))
     if criteria.error is not None:
         conditions.append(_parked.error.contains(criteria.error, autoescape=True))
-    after, scan_size, in_state = 0, PAGE_SIZE, _parked.state == state
+
+    after = 0
+    scan_size = PAGE_SIZE
+    in_state = _parked.state == state
     while True:
         next_ids = with_index(select(_parked.id), outbox_parked, _INDEX).where(in_state, _parked.id > after)
         last_id = connection.scalar(select(func.max(next_ids.order_by(_parked.id).limit(scan_size).subquery().c.id)))
         if last_id is None:
             return
+
         rows = _read_rows(connection, in_state, _HAS_FAILED, _parked.id > after, _parked.id <= last_id, *conditions)
         yield from (row for row in rows if criteria.destination in (None, row.destination.name))
-        after, scan_size = last_id, PAGE_SIZE if len(rows) >= PAGE_SIZE else min(2 * scan_size, _MAX_ROWS_SCANNED)
+        after = last_id
+        scan_size = PAGE_SIZE if len(rows) >= PAGE_SIZE else min(2 * scan_size, _MAX_ROWS_SCANNED)
 
 
 def _may_match_destination(name: str) -> ColumnElement[bool]:

@@ -42,6 +42,7 @@ def lock(connection: Connection, keys: Iterable[OrderingKey]) -> Heads:
                 .with_for_update()
             )
             heads |= {OrderingKey(*row[:3]): row.head_id for row in rows}
+
     return {key: head_id for key, head_id in heads.items() if key in wanted}
 
 
@@ -57,6 +58,7 @@ def release(connection: Connection, keys: Iterable[OrderingKey]) -> int:
                 .where(_hold.key_hash.in_(key_hashes))
                 .values(mode="drain", due_at=text(clock.now(connection)))
             )
+
     return len(unique_keys)
 
 

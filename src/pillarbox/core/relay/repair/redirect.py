@@ -75,6 +75,7 @@ class Redirect:
             while transactions.read(read_batch):  # Leave the relay alone if its partition has nothing to redirect.
                 redirect = partial(self._redirect_batch, partition_no=partition_no, read=read_batch, action=action)
                 total += transactions.write(redirect)
+
         return total
 
     def _read_batch(self, connection: Connection, partition_no: int, highest_id: int) -> list[Any]:
@@ -102,15 +103,18 @@ class Redirect:
                 .where(or_((table.c.destination_no == 0) & (_event.destination == self.old), in_json))
                 .order_by(*table.primary_key)
             )
-            offset, page_size = 0, 10 * BATCH_SIZE if enough is None else enough
+            offset = 0
+            page_size = 10 * BATCH_SIZE if enough is None else enough
             while enough is None or matches < enough:
                 page = connection.execute(query.offset(offset).limit(page_size)).all()
                 for row in page:
                     if destination_of(row.destination_no, row.destination, None, row.more_destinations)[0] == self.old:
                         matches += 1
                         yield row
+
                 if len(page) < page_size:
                     break
+
                 offset += page_size
 
     def _redirect_batch(
@@ -124,13 +128,16 @@ class Redirect:
         remaining = read(connection)
         if not (rows := remaining[:BATCH_SIZE]):
             return 0
+
         failed = [row for row in rows if row.state not in ("SCHEDULED", "PENDING")]
         if len(remaining) == len(rows):
             _release_holds(connection, partition_no, self.old)
         if failed:
             _add_released_hold(connection, partition_no, self.new, min(row.id for row in failed))
+
         # A row that an operator has discarded in the meantime must stay discarded.
-        is_unsent, new_hash = outbox_parked.c.state != "DISCARDED", hash_of(self.new)
+        is_unsent = outbox_parked.c.state != "DISCARDED"
+        new_hash = hash_of(self.new)
         update_parked(connection, [row for row in rows if row.state == "SCHEDULED"], destination_hash=new_hash)
         held = {"state": "HELD", "due_at": None, "attempts": 0, "cause": None, "error": f"redirected from {self.old}"}
         update_parked(connection, failed, where=is_unsent, destination_hash=new_hash, **held)
@@ -177,10 +184,12 @@ def _rename_destination(connection: Connection, rows: Sequence[Any], name: str) 
     """Change the destination's name in the events. The routing key stays the same."""
     if first_ids := sorted(row.id for row in rows if row.destination_no == 0):
         connection.execute(update(outbox_event).where(_event.id.in_(first_ids)).values(destination=name))
+
     others: dict[int, list[list[str | None]]] = {}
     for row in rows:
         if row.destination_no > 0:
             others.setdefault(row.id, json.loads(row.more_destinations))[row.destination_no - 1][0] = name
+
     if others:
         connection.execute(
             update(outbox_event).where(_event.id == bindparam("row_id")),

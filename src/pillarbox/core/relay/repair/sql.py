@@ -133,6 +133,7 @@ def _update_rows(
         heads = holds.lock(connection, map(ordering_key_of, page))
         if not (locked := _lock_unchanged(connection, page)):
             continue
+
         audit_rows = [{name: getattr(row, name) for name in _AUDITED_COLUMNS} for row in locked]
         write_audit_records(connection, audit_rows, action, by, reason)
         parameters = [
@@ -143,6 +144,7 @@ def _update_rows(
         connection.execute(statement, parameters)
         holds.release_by_head(connection, heads, [(ordering_key_of(row), row.id) for row in locked])
         updated += len(locked)
+
     return updated
 
 
@@ -171,6 +173,7 @@ def _convert_orphans_to_dead_letters(connection: Connection, event_ids: Sequence
     """Turn the orphans among these events into dead letters, so that they can be replayed or discarded."""
     if not event_ids:
         return
+
     deliveries = read_deliveries(connection, get_by_event_ids(connection, event_ids))
     with_rows = {delivery.event.id for delivery in deliveries if delivery.state != "ORPHAN"}
     orphans = [
@@ -190,19 +193,22 @@ def requeue_deliveries(connection: Connection, deliveries: Sequence[DeliveryStat
             "Only a relay can publish an event again, but Debezium publishes this outbox.",
             fix="Run `pillarbox debezium remove`, requeue the events, let a relay publish them, and register again.",
         )
+
     partitions = read_partition_count(connection)
     heads = holds.lock(connection, [_delivery_ordering_key(delivery, partitions) for delivery in deliveries])
     row_ids = sorted({delivery.event.id for delivery in deliveries})
     # An orphan does not have a delivery row to lock. Lock its event instead, to block other operators and the pruner.
     query = select(outbox_event.c.recorded_at).where(outbox_event.c.id.in_(row_ids)).order_by(outbox_event.c.id)
     connection.execute(with_index(query, outbox_event).with_for_update()).all()
-    expected, current = set(deliveries), read_deliveries(connection, get_by_row_ids(connection, row_ids))
+    expected = set(deliveries)
+    current = read_deliveries(connection, get_by_row_ids(connection, row_ids))
     if unchanged := [delivery for delivery in current if delivery in expected and not delivery.event.is_erased]:
         insert_parked(connection, unchanged, partitions, state="RETRY", due_at=text(clock.now(connection)))
         _delete_receipts(connection, unchanged)
         write_audit_records(connection, [*map(_build_failure_columns, unchanged)], "requeue", by, reason)
         keys_and_ids = [(_delivery_ordering_key(delivery, partitions), delivery.event.id) for delivery in unchanged]
         holds.release_by_head(connection, heads, keys_and_ids)
+
     return len(unchanged)
 
 

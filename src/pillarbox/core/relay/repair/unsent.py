@@ -57,16 +57,19 @@ def remove_queued(connection: Connection, row_ids: Sequence[int]) -> None:
         OrderingKey(row.partition_no, row.key_hash, hash_of(by_id[row.id].destinations[row.destination_no].name))
         for row in rows
     ]
-    heads, now = holds.lock(connection, keys), text(clock.now(connection))
+    heads = holds.lock(connection, keys)
+    now = text(clock.now(connection))
     for row, key in zip(rows, keys, strict=True):
         state = "CANCELED" if row.state == "SCHEDULED" else "DISCARDED"
         if row.state != "PENDING":
             update_parked(connection, [row], state=state, due_at=None, error_at=now)
             continue
+
         primary_key = (column == getattr(row, column.name) for column in outbox_ready.primary_key)
         connection.execute(delete(outbox_ready).where(*primary_key))
         values = {"id": row.id, "destination_no": row.destination_no, "attempts": 0, "error": "", "error_at": now}
         connection.execute(insert(outbox_parked).values(state=state, **key._asdict(), **values))
+
     holds.release_by_head(connection, heads, [(key, row.id) for row, key in zip(rows, keys, strict=True)])
 
 
@@ -80,7 +83,9 @@ def replace_errors(connection: Connection, row_ids: Sequence[int], replacement: 
 
 def read_queued(connection: Connection, row_ids: Collection[int]) -> Sequence[Any]:
     """Return the unsent rows, ready or parked. One statement cannot miss a row that is moving."""
-    columns, ready, parked = ("partition_no", "key_hash", "id", "destination_no"), outbox_ready.c, outbox_parked.c
+    columns = ("partition_no", "key_hash", "id", "destination_no")
+    ready = outbox_ready.c
+    parked = outbox_parked.c
     parked_rows = select(*parked[columns], parked.state).where(
         parked.state.in_((*WAITING_STATES, "DEAD")), in_list(parked.id, row_ids)
     )
@@ -102,6 +107,7 @@ def discard_waiting(connection: Connection, event_ids: Sequence[str], *, by: str
     repair_sql.check_operator_name(by)
     if read_mode(connection) == modes.DEBEZIUM:
         return []
+
     events = get_by_event_ids(connection, event_ids)
     row_ids = [event.id for event in events]
     revoke_leases(connection, (row.partition_no for row in read_queued(connection, row_ids)))
@@ -113,4 +119,5 @@ def discard_waiting(connection: Connection, event_ids: Sequence[str], *, by: str
     ]
     if history:
         repair_sql.write_audit_records(connection, history, "discard", by, reason)
+
     return sorted({delivery.event.event_id for delivery in waiting})

@@ -56,24 +56,29 @@ def check_broker(record: BrokerRecord | None, broker: BrokerIdentity, *, connect
     """
     if record is None:
         return BrokerRecord(broker) if connected else None
+
     recorded = record.broker
     if recorded.type != broker.type:
         raise _mismatch(recorded, broker, "The broker types differ.")
+
     # A publisher may learn the last parts of its namespace only when it connects, such as a PostgreSQL schema.
     may_be_incomplete = not connected and recorded.namespace.startswith(f"{broker.namespace}, ")
     if recorded.namespace and broker.namespace and recorded.namespace != broker.namespace and not may_be_incomplete:
         raise _mismatch(
             recorded, broker, "The namespaces differ, so the existing consumers would not receive the messages."
         )
+
     if not connected or not broker.addresses:
         return record
     if not recorded.addresses:
         return BrokerRecord(broker)
+
     if set(recorded.addresses).isdisjoint(broker.addresses):
         if not (recorded.cluster_id and broker.cluster_id):
             raise _mismatch(recorded, broker, "The addresses differ, and there is no cluster ID to compare.")
         if (recorded.cluster_id, recorded.version) != (broker.cluster_id, broker.version):
             raise _mismatch(recorded, broker, "Both the address and the cluster identity differ.")
+
     return _updated_record(record, broker)
 
 
@@ -81,9 +86,11 @@ def _updated_record(record: BrokerRecord, broker: BrokerIdentity) -> BrokerRecor
     recorded = record.broker
     if not broker.cluster_id or broker.cluster_id in record.previous_ids:
         return record
+
     if recorded.cluster_id not in ("", broker.cluster_id):
         previous_ids = _deduplicate((recorded.cluster_id, *record.previous_ids))
         return BrokerRecord(recorded._replace(cluster_id=broker.cluster_id, version=broker.version), previous_ids)
+
     # A loopback address is often a tunnel and may later lead to a different broker, so it is not added to the record.
     added = (address for address in broker.addresses if not address.startswith(_LOOPBACK))
     return record._replace(broker=broker._replace(addresses=_deduplicate((*recorded.addresses, *added))))
@@ -126,6 +133,7 @@ class BrokerGuard:
         """
         if self._registry is None:
             return None
+
         # Another thread may connect at any time. Read `connected` before the identity, so that if it is True, the
         # identity includes what the broker reports on connecting, such as Kafka's cluster ID.
         connected = self.connected
@@ -134,16 +142,20 @@ class BrokerGuard:
             self.refusal is None or now < self._retry_at
         ):
             return self.refusal
+
         try:
             self._registry.check(broker, connected=connected)
         except BrokerMismatchError as error:
             if str(error) != str(self.refusal):
                 relay_log.error("the relay refuses to publish: %s", error)
+
             self.refusal, self._retry_at = error, now + self._interval
         else:
             if self.refusal is not None:
                 relay_log.info("the outbox now publishes to %s; the relay resumes", broker)
+
             self.refusal = None
+
         self._last_check_inputs = broker, connected, acquired_count
         self._may_publish = connected and self.refusal is None
         return self.refusal
@@ -180,6 +192,7 @@ class BrokerRegistry:
             self._refused = True
             self._database.write(partial(self._registration.set_standby, standby=True))
             raise
+
         if self._refused:
             self._database.write(partial(self._registration.set_standby, standby=False))
             self._refused = False
@@ -233,6 +246,7 @@ def _read_record(connection: Connection, *, lock: bool = False) -> BrokerRecord 
     query = select(*outbox_state.c[_COLUMNS]).where(outbox_state.c.broker_type.is_not(None))
     if (row := connection.execute(query.with_for_update() if lock else query).first()) is None:
         return None
+
     kind, addresses, *identity, previous_ids = row
     try:
         broker = BrokerIdentity(kind, tuple(json.loads(addresses)), *identity)

@@ -235,6 +235,7 @@ class LockSession:
         except Exception as error:  # noqa: BLE001 - a credentials callback can raise any error. It is logged below.
             if classify_error(error) is not ErrorKind.LOCK_CONFLICT:
                 self.close()
+
             self._observer = LockObserver(self._relay_id, after_interruption=True)
             self._failures += 1
             if self._failures > 2:  # Do not report a single dropped connection as an outage.
@@ -242,7 +243,9 @@ class LockSession:
                 self._retry_at = time.monotonic() + delay
             else:
                 log.debug("could not check the other relays: %s", error)
+
             return False
+
         self._failures = 0
         self._outage.record_success()
         return True
@@ -256,10 +259,12 @@ class LockSession:
         if self._is_disabled:
             self.close()
             return
+
         self.has_lock = self.has_lock or bool(fetch(connection, self._sql.try_acquire)[0][0])
         rows = self._read_relays(connection)
         if any(row.lock == self._lock and not row.is_lock_held for row in rows):
             self.has_lock = False  # A proxy has replaced the server connection.
+
         crashed = self._observer.find_crashed([row for row in rows if row.lock != self._lock])
         revoked = [row.relay_id for row in crashed if self._revoke(connection, row)]
         if self.has_lock and not self._has_stored_lock_on_connection:
@@ -270,6 +275,7 @@ class LockSession:
         self._unregistered_checks = 0 if self._relay_id in registered_ids else self._unregistered_checks + 1
         if self._unregistered_checks == 1 or self._relay_id in revoked:
             self.renew_now()
+
         if revoked or registered_ids != self._registered_ids:
             self._registered_ids = registered_ids
             self.on_relays_changed()
@@ -283,10 +289,13 @@ class LockSession:
         except exc.SQLAlchemyError as error:
             if previous is None:
                 raise
+
             log.debug("keeping the connection that holds the session lock: %s", error)
             return previous
+
         if previous is not None:
             self.close_after_error()
+
         self.connection, self._driver_connection = connection, connection.connection.dbapi_connection
         self._has_stored_lock_on_connection = False
         # Behind a pooler, the lock would stay in a server session that other clients share.
@@ -298,6 +307,7 @@ class LockSession:
         elif is_multi_primary(connection):  # Relays on other nodes would not see the lock, and revoke the leases.
             self._is_disabled = True
             log.info("the database is a multi-primary cluster, so after a crash the partitions wait for the lease")
+
         return connection
 
     def _read_relays(self, connection: Connection) -> list[RelayRow]:
@@ -322,7 +332,8 @@ class LockSession:
 
         The partitions keep their owner, so the relay that acquires them counts the crash.
         """
-        now, parameters = self._dialect.now, {"relay": crashed.relay_id, "lock": crashed.lock}
+        now = self._dialect.now
+        parameters = {"relay": crashed.relay_id, "lock": crashed.lock}
         is_same_process = "relay_id = :relay AND session_lock = :lock"
         expire_leases = (
             f"UPDATE pillarbox_partition SET leased_until = {now} WHERE owner = :relay AND leased_until > {now}"
@@ -333,6 +344,7 @@ class LockSession:
         sql = f"UPDATE pillarbox_relay SET session_lock = NULL{expire_registration} WHERE {is_same_process}"
         if not connection.execute(text(sql), parameters).rowcount:
             return False
+
         crash_log.warning(
             "relay %s has crashed or lost its database connection; its leases were revoked", crashed.relay_id
         )

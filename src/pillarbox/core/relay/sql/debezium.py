@@ -67,6 +67,7 @@ def insert_receipts(connection: Connection, topic: str, records: Sequence[Stored
     by_id = {record.event_id: record for record in reversed(records) if _VALID_EVENT_ID.fullmatch(record.event_id)}
     if not by_id:
         return 0
+
     rows = fetch(
         connection,
         "SELECT e.id, e.event_id, e.destination FROM pillarbox_event e"
@@ -76,6 +77,7 @@ def insert_receipts(connection: Connection, topic: str, records: Sequence[Stored
     matches = {row_id: by_id[event_id] for row_id, event_id, destination in rows if destination == topic}
     if not matches:
         return 0
+
     # Delete by primary key. With a list of IDs, MySQL may scan the table and wait for the rows of open transactions.
     ready_keys = fetch(
         connection,

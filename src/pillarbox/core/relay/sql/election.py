@@ -66,6 +66,7 @@ def elect(candidates: Sequence[Candidate]) -> set[str]:
     usable = [relay for relay in candidates if not relay.refuses_to_publish]
     if any(relay.role == "standalone" and not relay.is_failing for relay in usable):
         return set()
+
     # One of the relays that refuse to publish stays active, to report the problem and to notice when it is solved.
     elected = [relay for relay in candidates if relay.role == "embedded" and relay.refuses_to_publish][-1:]
     in_line = [relay for role in ("embedded", "standby") for relay in usable if relay.role == role]
@@ -76,6 +77,7 @@ def elect(candidates: Sequence[Candidate]) -> set[str]:
         elected += publishing[:1] or [first, *others[:1]]
     else:
         elected += in_line[:1]
+
     return {relay.relay_id for relay in elected}
 
 
@@ -121,10 +123,12 @@ class Election:
         """
         if time.monotonic() < self._no_registration_until:
             return CHECK_INTERVAL
+
         session = self._session or self._register()
         session.check()
         if time.monotonic() >= self._renew_at:
             self._renew(session)
+
         # To save statements, the standbys that are not next in line rely on the session to report changes.
         if self._is_next or self._must_read or session.has_seen_free_lock or not session.has_lock:
             candidates = self._run(session, self._read_candidates)
@@ -134,8 +138,10 @@ class Election:
                 self._elected_at = time.monotonic()
                 self.detector.adopt(session)
                 return None
+
             standby_ids = [relay.relay_id for relay in candidates if relay.role == "standby"]
             self._is_next, self._must_read = relay_id in standby_ids[:2], False
+
         interval = CHECK_INTERVAL if self._is_next or session.has_seen_free_lock else 2 * CHECK_INTERVAL
         return min(interval, self.lease / 6)
 
@@ -145,12 +151,15 @@ class Election:
             if has_published and not self._has_recorded_publish:
                 self.heartbeat_database.read(self.registration.record_publish)
                 self._has_recorded_publish = True
+
             if self._session is not None and self._session.is_alone:
                 return False
+
             candidates = self.heartbeat_database.read(self._read_candidates)
         except DatabaseError as error:  # The relay's loop reports the outage.
             log.debug("could not read the other relays: %s", error)
             return False
+
         own = next((relay for relay in candidates if relay.relay_id == self.registration.relay_id), None)
         if own is None:
             return False
@@ -158,6 +167,7 @@ class Election:
             return time.monotonic() - self._elected_at > self.lease and blocks_another_host(own, candidates)
         if own.refuses_to_publish:  # If all relays refuse, they would otherwise take turns without a pause.
             self._no_registration_until = time.monotonic() + 4 * self.lease
+
         return True
 
     def leave(self) -> None:
@@ -167,11 +177,13 @@ class Election:
             self.detector.stop()  # Its thread closes the session.
         elif session is not None:
             session.close()
+
         try:
             if self.registration.is_registered:
                 self._transactions.write(self.registration.deregister)
         except DatabaseError as error:
             log.debug("could not deregister, so the registration will expire: %s", error)
+
         self.registration.role = "standalone"
         self.engine.dispose()
 

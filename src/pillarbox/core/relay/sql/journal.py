@@ -93,7 +93,9 @@ class Journal:
         """Buffer the counts and failed attempts of a published batch."""
         if self._has_failed:
             return
-        sent, dead = batch.deliveries, []
+
+        sent = batch.deliveries
+        dead = []
         # `decision.sent_parked` lists deliveries that were sent from `pillarbox_parked`. `decision.parked` lists
         # deliveries that were not sent and now belong in that table.
         if len(decision.sent) + len(decision.sent_parked) != len(sent):  # Not every delivery was sent.
@@ -101,6 +103,7 @@ class Journal:
             dead_keys = {row.key for row in decision.parked if row.state == "DEAD"}
             sent = [delivery for delivery in batch.deliveries if delivery.key in sent_keys]
             dead = [delivery for delivery in batch.deliveries if delivery.key in dead_keys]
+
         now = time.monotonic()
         with self._lock:
             self._count(self._sent, sent)
@@ -113,10 +116,12 @@ class Journal:
         """Write the entries that are due, or all entries if the relay is stopping (``is_final``)."""
         if self._has_failed:
             return
+
         try:
             self.record_state(state)
             while self._write_attempts() and is_final:  # Write one chunk, or all chunks.
                 pass
+
             if is_final or time.monotonic() >= self._counts_due_at:
                 self._write_counts()
             if is_leader and not is_final:
@@ -132,21 +137,26 @@ class Journal:
             counts[name if name in self._destinations else backlog.OTHER_DESTINATIONS] += count
 
     def _write_attempts(self) -> bool:
-        now, chunk = time.monotonic(), self._attempts[:_ATTEMPTS_PER_WRITE]
+        now = time.monotonic()
+        chunk = self._attempts[:_ATTEMPTS_PER_WRITE]
         if not chunk or not self.record_attempts([(attempt, now - failed_at) for attempt, failed_at in chunk]):
             return False
+
         with self._lock:
             del self._attempts[: len(chunk)]
             dropped, self._dropped_attempts = self._dropped_attempts, 0
+
         if dropped:
             log.warning(
                 "%d failed attempts are not in pillarbox_attempt, because the journal could not keep up", dropped
             )
+
         return True
 
     def _write_counts(self) -> None:
         with self._lock:
-            sent, dead = self._sent.copy(), self._dead.copy()
+            sent = self._sent.copy()
+            dead = self._dead.copy()
         if (sent or dead) and self.record_counts(sent, dead):
             self._counts_due_at = time.monotonic() + _COUNTS_INTERVAL
             with self._lock:
@@ -187,6 +197,7 @@ class Journal:
                 primary_key = (key.id, key.destination_no, now - timedelta(seconds=age))
                 values = (*primary_key, self.relay_id, outcome, sanitize_error(error)[:_MAX_ERROR_LENGTH])
                 rows[primary_key] = dict(zip(outbox_attempt.c.keys(), values, strict=True))
+
             connection.execute(insert(outbox_attempt), [*rows.values()])
 
         return self._try_write("attempts", write)
@@ -200,11 +211,13 @@ class Journal:
             return self._try_write("backlog", backlog.record_backlog)
         if self._reschedule_if_due("prune", 900):
             return self._try_write("prune", prune_journal)
+
         # Scan for orphans after this relay has read new events. Also scan every 15 minutes, because other relays may
         # have read events that this one has not.
         if self.rewind_detector.newest != self._scanned_up_to or self._reschedule_if_due("orphans_while_idle", 900):
             self._scanned_up_to = None
             return not self._reschedule_if_due("orphans", 5) or self._try_write("orphans", self._scan_for_orphans)
+
         return True
 
     def _scan_for_orphans(self, connection: Connection) -> None:
@@ -218,10 +231,12 @@ class Journal:
         lost = self.rewind_detector.lost
         if lost is None:
             return
+
         if lost != self._reported_rewind:
             # The reporting period has no end until a report has been written successfully.
             self._reported_rewind, self._report_rewind_until = lost, float("inf")
             self._stored_state, self._due_at["rewind"] = None, 0.0
+
         if time.monotonic() < self._report_rewind_until and self._reschedule_if_due("rewind", 3):
             if self._try_write("rewind", lambda connection: report_rewind(connection, lost, self.relay_id)):
                 self._report_rewind_until = min(self._report_rewind_until, time.monotonic() + _REWIND_REPORT_PERIOD)
@@ -245,20 +260,25 @@ class Journal:
             except exc.DBAPIError as error:
                 if error.connection_invalidated:
                     raise
+
                 return translate_error(error, connection.engine.url)
+
             return None
 
         if time.monotonic() < self._retry_at.get(task, 0.0):
             return False
+
         try:
             failure = self.run(run_and_return_error)
         except DatabaseError as error:  # The relay's loop reports the outage.
             db_log.debug("could not write the journal: %s", error)
             return False
+
         if failure is not None:
             self._retry_at[task] = time.monotonic() + self._outage.record_failure(failure, _MIN_DELAY_AFTER_FAILURE)
         elif self._retry_at.pop(task, None) and not self._retry_at:
             self._outage.record_success()
+
         return failure is None
 
 

@@ -54,6 +54,7 @@ def add_missing_partitions(connection: Connection) -> None:
     if partition_count is None:  # The row was deleted, or row-level security hides it.
         check_schema(connection)
         return
+
     existing = set(connection.scalars(text("SELECT partition_no FROM pillarbox_partition")).all())
     if missing := [{"partition_no": number} for number in range(partition_count) if number not in existing]:
         on_conflict = dialect_of(connection).on_conflict_ignore("partition_no")  # Other relays may insert them too.
@@ -127,10 +128,12 @@ def acquire(
         results = [_acquire_row(connection, request, row, max_event_id) for row in rows]
     else:
         results = _acquire_with_lock_timeout(connection, statements, request, rows, max_event_id, timed_out)
+
     acquired = [partition for partition in results if partition is not None]
     holds: dict[int, list[Hold]] = {partition.lease.partition_no: [] for partition in acquired}
     for hold in load_holds(connection, list(holds)):
         holds[hold.ordering_key.partition_no].append(hold)
+
     return [partition._replace(holds=holds[partition.lease.partition_no]) for partition in acquired]
 
 
@@ -152,6 +155,7 @@ def _without_unrelated_crashes(connection: Connection, rows: list[_PartitionRow]
     """
     if not any(row.crashes >= ISOLATION_THRESHOLD for row in rows):
         return rows
+
     publishing_owners = set(
         connection.scalars(text("SELECT owner FROM pillarbox_partition WHERE in_flight_max_id > 0"))
     )
@@ -179,6 +183,7 @@ def _acquire_with_lock_timeout(
     """
     if all(row.partition_no in timed_out for row in rows):
         timed_out.clear()
+
     timeouts = 0
     results = []
     with statements.short_lock_timeout(connection):
@@ -188,10 +193,12 @@ def _acquire_with_lock_timeout(
             except OperationalError as error:
                 if not statements.is_lock_timeout(error):
                     raise
+
                 timed_out.add(row.partition_no)
                 timeouts += 1
                 if timeouts == _MAX_LOCK_TIMEOUTS:
                     break
+
     return results
 
 
@@ -203,10 +210,14 @@ def _acquire_row(
     old_lease = Lease(partition_no, token, nonce)
     if owner == request.terms.owner and nonce == request.nonces[partition_no]:  # An earlier attempt succeeded.
         return Partition(old_lease, low_watermark, recovery_max_id, crashes, ())
+
     if owner and in_flight_max_id:  # The previous owner crashed with events in flight.
-        crashes, recovery_max_id = crashes + 1, max(recovery_max_id, min(in_flight_max_id, max_event_id))
+        crashes = crashes + 1
+        recovery_max_id = max(recovery_max_id, min(in_flight_max_id, max_event_id))
+
     if low_watermark > max_event_id:  # The database was restored and will reuse row IDs.
         low_watermark = 0
+
     dialect = dialect_of(connection)
     sql = (
         "UPDATE pillarbox_partition SET owner = :new_owner, token = token + 1, nonce = :new_nonce,"
@@ -226,6 +237,7 @@ def _acquire_row(
     }
     if not connection.execute(text(sql), parameters).rowcount:
         return None
+
     new_lease = Lease(partition_no, token + 1, request.nonces[partition_no])
     return Partition(new_lease, low_watermark, recovery_max_id, crashes, ())
 
@@ -237,6 +249,7 @@ def renew(connection: Connection, statements: Statements, terms: LeaseTerms, lea
     """Renew leases, and return those that are lost."""
     if not leases or statements.renew_all(connection, terms, leases):
         return []
+
     sql = text(
         f"UPDATE pillarbox_partition SET leased_until = {statements.dialect.now_plus(f'{terms.seconds:f}')},"
         f" lease_ms = :lease_ms WHERE {_HAS_LEASE}"

@@ -36,6 +36,7 @@ def load_holds(connection: Connection, partition_nos: Sequence[int], *, drain_on
     """
     if not partition_nos:
         return []
+
     dialect = dialect_of(connection)
     hint, mode_filter = (dialect.force_index("pillarbox_hold_mode"), " AND mode = 'drain'") if drain_only else ("", "")
     sql = (
@@ -74,6 +75,7 @@ def remove_empty_holds(
         statements.delete_rows(
             connection, HOLDS, [tuple(key) for index, key in enumerate(chunk) if index not in in_use]
         )
+
     return kept
 
 
@@ -90,6 +92,7 @@ def _held_rows_sql(dialect: Dialect, ordering_key: OrderingKey) -> str:
     )
     if key_hash != EVERY_KEY:
         return f"SELECT 1 FROM pillarbox_parked p{hint} WHERE {condition} AND p.key_hash = {key_hash:d}"
+
     return (
         f"SELECT 1 FROM pillarbox_parked p{hint} LEFT JOIN pillarbox_hold h{hint} ON h.partition_no = p.partition_no"
         f" AND h.key_hash = p.key_hash AND h.destination_hash = p.destination_hash WHERE {condition}"
@@ -137,6 +140,7 @@ def move_due(
     """
     if not partition_nos:
         return {}
+
     dialect = statements.dialect
     columns = (*PARKED.columns, "attempts", "isolated_attempts")
     rows: list[tuple[int, ...]] = []
@@ -147,8 +151,10 @@ def move_due(
             f" LIMIT {limit:d}"
         )
         rows += _lock_due(connection, state, [*map(tuple, connection.execute(text(select)))])
+
     if not rows:
         return {}
+
     rows.sort()
     insert = (
         f"INSERT INTO pillarbox_ready ({', '.join(columns)}) VALUES ({', '.join(f':{name}' for name in columns)})"
@@ -160,12 +166,14 @@ def move_due(
     lowest_ids: dict[int, int] = {}
     for partition_no, _, row_id, *_ in rows:
         lowest_ids[partition_no] = min(row_id, lowest_ids.get(partition_no, row_id))
+
     lower_watermark = text(
         "UPDATE pillarbox_partition SET low_watermark = :watermark"
         " WHERE partition_no = :partition_no AND low_watermark > :watermark"
     )
     for partition_no, row_id in sorted(lowest_ids.items()):
         connection.execute(lower_watermark, {"watermark": row_id - 1, "partition_no": partition_no})
+
     return lowest_ids
 
 
@@ -184,6 +192,7 @@ def _lock_due(connection: Connection, state: str, rows: Sequence[tuple[int, ...]
             PARKED, ", ".join(PARKED.columns), keys, where=f"state = '{state}'", lock=lock
         )
         locked.update(map(tuple, fetch(connection, sql)))
+
     return [row for row in rows if row[:key_length] in locked]
 
 
@@ -235,6 +244,7 @@ class LostHoldScanner:
         """Return the partition and key hash of each HELD row without a hold. This is one query and takes no locks."""
         if not partition_nos:
             return []
+
         rows = fetch(connection, self._next_pages_sql(dialect_of(connection), partition_nos))
         page_sizes = Counter(row[0] for row in rows)
         for partition_no in partition_nos:
@@ -242,6 +252,7 @@ class LostHoldScanner:
                 self._last_key_hashes.pop(partition_no, None)  # Start from the beginning next time.
             else:
                 self._last_key_hashes[partition_no] = max(row[1] for row in rows if row[0] == partition_no)
+
         return sorted({(partition_no, key_hash) for partition_no, key_hash, is_lost in rows if is_lost})
 
     def _next_pages_sql(self, dialect: Dialect, partition_nos: Sequence[int]) -> str:
@@ -254,6 +265,7 @@ class LostHoldScanner:
                 f" FROM pillarbox_parked{dialect.force_index()} WHERE partition_no = {partition_no:d}{after_last}"
                 f" ORDER BY partition_no, key_hash, id, destination_no LIMIT {SCAN_PAGE_SIZE}) s{partition_no}"
             )
+
         return (
             "SELECT p.partition_no, p.key_hash,"
             " CASE WHEN p.state = 'HELD' AND h.key_hash IS NULL AND d.key_hash IS NULL THEN 1 ELSE 0 END"
@@ -273,4 +285,5 @@ def release_unheld_rows(connection: Connection, keys: Sequence[tuple[int, int]])
             f" AND h.key_hash IN (pillarbox_parked.key_hash, {EVERY_KEY}))"
         )
         released += connection.execute(text(sql)).rowcount
+
     return released

@@ -41,12 +41,14 @@ class Registration:
         expired_ids = connection.scalars(text(f"SELECT relay_id FROM pillarbox_relay WHERE alive_until < {cutoff}"))
         if expired := [{"relay": relay_id} for relay_id in expired_ids]:
             connection.execute(text("DELETE FROM pillarbox_relay WHERE relay_id = :relay"), expired)
+
         self.is_registered = True
 
     def renew(self, connection: Connection, seconds: float) -> None:
         """Extend the registration, or insert it if it is missing."""
         if self.renew_existing(connection, seconds):
             return
+
         dialect = dialect_of(connection)
         sql = (
             "INSERT INTO pillarbox_relay"

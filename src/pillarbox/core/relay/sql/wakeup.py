@@ -113,14 +113,17 @@ class CommitWatcher:
         return not self._stopping.is_set() and self._requested.wait(timeout) and not self._stopping.is_set()
 
     def _watch_while_needed(self) -> None:
-        channel_sql, pool = naming_of(self._engine)(notify.CHANNEL_SQL), self._engine.pool
+        channel_sql = naming_of(self._engine)(notify.CHANNEL_SQL)
+        pool = self._engine.pool
         with listener.subscribe(self._database, channel_sql, self._on_notify) as subscription:
             while subscription.listener.is_supported:
                 if self._stopping.wait(MAX_WAIT) or not self._wait_for_request(_MAX_UNUSED_SECONDS):
                     return
+
                 if pool is not self._engine.pool:
                     pool = self._engine.pool
                     subscription.listener.reconnect()
+
         self._connect_and_watch()
 
     def _on_notify(self, _payloads: Collection[str]) -> None:
@@ -146,14 +149,17 @@ class CommitWatcher:
 
     def _watch(self, detector: Detector) -> None:
         """Return when the connection is no longer needed, or has to be replaced like a `PersistentConnection`."""
-        pool, replace_at = self._engine.pool, time.monotonic() + MAX_CONNECTION_AGE
+        pool = self._engine.pool
+        replace_at = time.monotonic() + MAX_CONNECTION_AGE
         self._wake(False)  # Events may have been committed while there was no connection.
         while self._wait_for_request(_MAX_UNUSED_SECONDS):
             if pool is not self._engine.pool or time.monotonic() > replace_at:
                 return
+
             if detector.wait(slowdown(self._relay_count, len(_connected_watchers))):
                 self._requested.clear()
                 self._wake(detector.sees_uncommitted)
+
             self._outage.record_success()
 
 
@@ -189,6 +195,7 @@ def create_detector(connection: Connection) -> Detector:
     blocks_process = connection.dialect.driver == "mysqldb" and detect_monkey_patching()
     if connection.dialect.name in ("mysql", "mariadb") and not blocks_process:
         return ServerSideIdCheck(driver_connection.cursor(), naming)
+
     setup_sql = transaction_setup_sql(connection)  # Only set behind a pooler.
     # Statements that are sent together run in one transaction, so the pooler's settings apply to the query.
     sql = f"{setup_sql}; {naming(_SELECT_MAX_ID)}" if setup_sql else naming(_SELECT_MAX_ID)

@@ -47,6 +47,7 @@ def inbox_unique_key(context: CheckContext) -> Iterator[Evidence]:
     yield passed(text) if key == _INBOX_KEY else failed(text, fix)
     if inbox.dialect == "sqlite":
         return
+
     for column, collation in inbox.query_tables(tables.collations, "pillarbox_inbox_event").items():
         if column in _INBOX_KEY and collation != "C" and not collation.endswith("_bin"):
             change = {
@@ -103,10 +104,12 @@ def consumer_order(context: CheckContext) -> Iterator[Evidence]:
     consumers = [consumer for consumer in context.read_inbox_status().facts.consumers if consumer.running]
     if not consumers:
         raise NotApplicableError("no consumer is running")
+
     for consumer in consumers:
         subject = f"{consumer.name} on {consumer.source}"
         for text in consumer.discards:
             yield failed(f"{subject}: {text}", "pillarbox runbook queue-discards  # then restart the consumer")
+
         if consumer.unordered_reason:
             fix = "If order matters, remove competing=True. On SQS, use a FIFO queue."
             yield warned(f"{subject} is not in order: {consumer.unordered_reason}", fix)

@@ -37,8 +37,10 @@ def connections(context: CheckContext) -> Iterator[Evidence]:
     The check cannot see a connection pooler, or the size of your application's own pools.
     """
     yield built_in("a relay has its own threads and its own small connection pool")  # true by design, so not checked
-    outbox, inbox = context.outbox, context.inbox
-    for_relays, for_consumers = partial(outbox.query, estimate_for_relays), partial(inbox.query, estimate_for_consumers)
+    outbox = context.outbox
+    inbox = context.inbox
+    for_relays = partial(outbox.query, estimate_for_relays)
+    for_consumers = partial(inbox.query, estimate_for_consumers)
     if (outbox.dialect, outbox.url.host, outbox.url.port) == (inbox.dialect, inbox.url.host, inbox.url.port):
         yield from _check_connection_limit(outbox, "relays and consumers", lambda: for_relays() + for_consumers())
     else:
@@ -49,11 +51,13 @@ def connections(context: CheckContext) -> Iterator[Evidence]:
 def _check_connection_limit(database: CheckedDatabase, users: str, estimate: Callable[[], int]) -> Iterator[Evidence]:
     if database.dialect == "sqlite":
         return
+
     used, limit = database.query(server.count_connections)
 
     def compare(count: int, text: str) -> Evidence:
         if count < limit * _MAX_CONNECTION_USAGE:
             return passed(text)
+
         restart = " -- and restart the server" if database.dialect == "postgresql" else ""
         return warned(text, database.setting_statement("max_connections", 2 * max(limit, count)) + restart)
 
@@ -82,11 +86,13 @@ def _check_postgres_durability(database: CheckedDatabase) -> Iterator[Evidence]:
     disabled_for = [scope for scope, value in overrides if value in ("off", "false", "no", "0")]
     for scope in disabled_for:
         yield failed(f"synchronous_commit = off for {scope}", f"ALTER {scope} RESET synchronous_commit;")
+
     for name, value in database.query(server.read_variables, "fsync", "full_page_writes", "synchronous_commit").items():
         if value != "off":
             yield passed(f"{name} = {value}")
         elif not (disabled_for and name == "synchronous_commit"):  # Do not report an override a second time.
             yield failed(f"{name} = off", database.setting_statement(name, "on"))
+
     for table in database.query(tables.unlogged_tables, [*outbox_metadata.tables, *inbox_metadata.tables]):
         yield failed(f"{table} is unlogged, so a crash empties it", f"ALTER TABLE {table} SET LOGGED;")
 
@@ -153,12 +159,15 @@ def sequence_cache(context: CheckContext) -> Iterator[Evidence]:
 
     Logical replication copies rows without their sequences, so new rows would get IDs that exist.
     """
-    outbox, inbox = context.outbox, context.inbox
+    outbox = context.outbox
+    inbox = context.inbox
     if "postgresql" not in (outbox.dialect, inbox.dialect):
         raise NotApplicableError("applies only to PostgreSQL")
+
     if outbox.dialect == "postgresql" and not outbox.is_inbox_only:
         yield _check_event_sequence_cache(outbox)
         yield from _check_sequence_positions(outbox, [*outbox_metadata.tables])
+
     if inbox.dialect == "postgresql":
         yield from _check_sequence_positions(inbox, [*inbox_metadata.tables])
 
@@ -171,6 +180,7 @@ def _check_sequence_positions(database: CheckedDatabase, table_names: list[str])
         except CannotCheckError as error:  # Continue, so that one run prints all missing privileges.
             yield error.evidence
             continue
+
         if is_behind:
             # With nextval(), the statement cannot move back a sequence that has caught up in the meantime.
             fix = f"SELECT setval('{name}', greatest(max({column}), nextval('{name}'))) FROM {table};"
@@ -195,9 +205,11 @@ def _check_event_sequence_cache(outbox: CheckedDatabase) -> Evidence:
 )
 def auto_increment(context: CheckContext) -> Iterator[Evidence]:
     """On MySQL and MariaDB, verify that `auto_increment_increment` is 1, except in Galera and Group Replication."""
-    outbox, variable = context.outbox, "auto_increment_increment"
+    outbox = context.outbox
+    variable = "auto_increment_increment"
     if outbox.dialect != "mysql":
         raise NotApplicableError("applies only to MySQL and MariaDB")
+
     increment = outbox.query(server.read_variables, variable)[variable]
     text = f"{variable} = {increment}"
     fix = f"{outbox.setting_statement(variable, 1)} -- only after all writers use the same primary"
@@ -205,6 +217,7 @@ def auto_increment(context: CheckContext) -> Iterator[Evidence]:
         yield passed(f"{text}; the cluster sets this, and each node allocates IDs above all that it has received")
     else:
         yield passed(text) if increment == "1" else warned(text, fix)
+
     if error := outbox.query_tables(_find_id_allocation_error):
         yield failed(error.message, error.fix)
 
@@ -236,7 +249,9 @@ def clocks(context: CheckContext) -> Iterator[Evidence]:
 
 def _measure_clock_skew(connection: Connection) -> tuple[float, float]:
     """Return how far the database's clock is ahead of the local clock, and the uncertainty. Both are in seconds."""
-    before, database_time, after = time.time(), clock.read(connection).timestamp(), time.time()
+    before = time.time()
+    database_time = clock.read(connection).timestamp()
+    after = time.time()
     return database_time - (before + after) / 2, (after - before) / 2
 
 
@@ -248,13 +263,17 @@ def _measure_clock_skew(connection: Connection) -> tuple[float, float]:
 )
 def privileges(context: CheckContext) -> Iterator[Evidence]:
     """For each `--role ROLE=USER`, compare the user's privileges on Pillarbox's tables with those the role needs."""
-    outbox, inbox, user_by_role = context.outbox, context.inbox, context.options.roles
+    outbox = context.outbox
+    inbox = context.inbox
+    user_by_role = context.options.roles
     outbox.skip_on_sqlite()
     if not user_by_role:
         fix = "pillarbox doctor --role writer=USER --role relay=USER --role consumer=USER"
         raise CannotCheckError("the database user of each role was not specified", fix)
+
     if not outbox.is_inbox_only:
         context.skip_without_relays()
+
     for user in dict.fromkeys(user_by_role.values()):
         roles = [role for role, name in user_by_role.items() if name == user]
         if outbox.is_inbox_only:
@@ -264,10 +283,12 @@ def privileges(context: CheckContext) -> Iterator[Evidence]:
             yield from _check_table_privileges(outbox, user, outbox_roles, server.TABLES["outbox"])
         elif inbox.url == outbox.url and outbox.query(has_table, "pillarbox_event"):
             yield from _check_table_privileges(outbox, user, ["consumer"], ["pillarbox_event"])
+
         inbox_roles = [role for role in roles if role in ("consumer", "operator")]
         if inbox_roles and inbox.dialect != "sqlite":
             inbox.query_tables(tables.newest_inbox_record_ages)  # Called only to raise if this database has no inbox.
             yield from _check_table_privileges(inbox, user, inbox_roles, server.TABLES["inbox"])
+
         if "writer" in roles and outbox.dialect == "postgresql":
             yield from _check_sequence_privilege(outbox, user)
 
@@ -277,22 +298,28 @@ def _check_table_privileges(
 ) -> Iterator[Evidence]:
     """Compare the user's privileges on these tables with the privileges that its roles need."""
     actual = database.query(server.read_privileges, user, table_names, privilege="SELECT ON mysql.*")
-    account, label = actual.account, f"{actual.account} ({', '.join(roles)})"
+    account = actual.account
+    label = f"{actual.account} ({', '.join(roles)})"
     if not actual.complete:
         yield unknown(
             f"{label} has MySQL roles or partial revokes, which are not checked", f"SHOW GRANTS FOR {account};"
         )
         return
-    grants, revokes = [], []
+
+    grants = []
+    revokes = []
     for table, granted in sorted(actual.by_table.items()):
         required = {privilege for role in roles for privilege in server.REQUIRED_PRIVILEGES[role].get(table, ())}
         if missing := required - granted:
             grants.append(f"GRANT {', '.join(sorted(missing))} ON {database.table_name(table)} TO {account};")
+
         optional = {"UPDATE"} if "writer" in roles and table == "pillarbox_parked" else set()  # to cancel events
         if excess := granted - required - optional - server.READ:
             revokes.append(f"REVOKE {', '.join(sorted(excess))} ON {database.table_name(table)} FROM {account};")
+
     if grants:
         yield failed(f"{label} lacks privileges on {counted(len(grants), 'table')}", "\n".join(grants))
+
     if actual.broad_access:
         fix = f"pillarbox doctor --role {roles[0]}=NEW_USER  # prints the GRANT statements for a new user"
         yield warned(f"{label} {actual.broad_access}", fix)

@@ -73,6 +73,7 @@ def backlog(context: CheckContext) -> Iterator[Evidence]:
         yield passed("no events are waiting to be published")
     else:
         yield passed(f"the oldest unsent event has waited for {age(oldest_age)}")
+
     yield _check_alert(context, BACKLOG_ALERT)
 
 
@@ -105,6 +106,7 @@ def pruning(context: CheckContext) -> Iterator[Evidence]:
         text = "no published event can be pruned yet (the newest event is always kept)"
     else:
         text = f"the oldest published event is {age(status.facts.retention.oldest_age)} old"
+
     fix = "pillarbox prune  # on a schedule, or let the relays prune (retention.by_relay)"
     # A finding with a subject is about an inbox.
     if growth := next((finding for finding in list_findings(status, "table-growth") if not finding.subject), None):
@@ -126,9 +128,11 @@ def fault_tests(context: CheckContext) -> Iterator[Evidence]:
     fix = "pillarbox lab run --database URL --broker URL --out DIR && pillarbox doctor --lab-report DIR"
     if context.options.lab_report is None:
         raise CannotCheckError("no lab report was specified", fix)
+
     run = _read_lab_summary(context.options.lab_report)
     for problem in run.problems[:5]:
         yield warned(f"{problem.scenario}: {problem.error or 'the outcome was unexpected'}", problem.command or fix)
+
     seconds_ago = max(0.0, time.time() - run.started_at)
     text = f"the lab ran {counted(run.scenarios_run, 'scenario')} {age(seconds_ago)} ago"
     if not run.complete:
@@ -200,10 +204,12 @@ def _check_alert(context: CheckContext, expected: ExpectedAlert) -> Evidence:
     alerts = [rule.name for group in groups for rule in group.rules if re.search(expected.query_pattern, rule.query)]
     if not alerts:
         return warned(f"Prometheus has no alert on {expected.subject}", "Add deploy/alerts.yaml to its rule_files.")
+
     query = urlencode({"query": f"count({expected.metric})"})
     if not _query_prometheus(context, f"query?{query}", _Response[_QueryResult]).result:
         fix = "pillarbox relay --http HOST:PORT  # and scrape that address"
         return warned(f"Prometheus has no recent sample of {expected.metric}", fix)
+
     return passed(f"Prometheus scrapes {expected.metric} and has the alert {alerts[0]}")
 
 
@@ -211,6 +217,7 @@ def _query_prometheus(context: CheckContext, path: str, response_type: type[_Res
     url = context.options.prometheus
     if url is None:
         raise CannotCheckError("alerts were not checked", "pillarbox doctor --prometheus http://HOST:9090")
+
     context.failures.raise_if_unavailable_or_timed_out(url)
     try:
         with open_url(f"{url.rstrip('/')}/api/v1/{path}", timeout=REQUEST_TIMEOUT) as response:

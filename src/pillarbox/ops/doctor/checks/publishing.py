@@ -63,7 +63,8 @@ def indexes(context: CheckContext) -> Iterator[Evidence]:
     """Verify the indexes of the ready and parked tables, the relay's query plan, and PostgreSQL's autovacuum."""
     context.skip_without_relays()
     outbox = context.outbox
-    ready_table, expected_key = outbox.table_name("pillarbox_ready"), ", ".join(outbox_ready.primary_key.columns.keys())
+    ready_table = outbox.table_name("pillarbox_ready")
+    expected_key = ", ".join(outbox_ready.primary_key.columns.keys())
     actual_key = ", ".join(outbox.query_tables(tables.primary_key, "pillarbox_ready"))
     if actual_key == expected_key:
         plan = outbox.query_tables(tables.explain_relay_query)
@@ -73,6 +74,7 @@ def indexes(context: CheckContext) -> Iterator[Evidence]:
         fix = f"ALTER TABLE {ready_table} ADD PRIMARY KEY ({expected_key});"
         fix += " -- drop the existing key first" if actual_key else ""
         yield failed(f"the primary key of {ready_table} is {actual_key or 'missing'}", fix)
+
     yield from _check_parked_indexes(outbox)
     if outbox.dialect == "postgresql":
         enabled_for_table, dead_rows = outbox.query_tables(tables.autovacuum_status)
@@ -122,6 +124,7 @@ def relays(context: CheckContext) -> Iterator[Evidence]:
     else:
         running = sorted(relay.relay_id for relay in status.facts.active_relays())
         yield passed(f"{counted(len(running), 'relay')} running: {', '.join(running[:5])}")
+
     if outbox.dialect == "postgresql":
         for name in outbox.query_tables(server.other_publications):
             drop = f"ALTER PUBLICATION {name} DROP TABLE {outbox.table_name('pillarbox_event')};"
@@ -133,12 +136,14 @@ def _check_missing_relays(status: Status) -> Evidence | None:
     for finding in list_findings(status, "no-relay"):
         if not finding.subject:  # A finding with a subject is about the outboxes in other schemas.
             return failed(finding.title, "Run `pillarbox run`, or `pillarbox relay` to run no consumers.")
+
     if status.facts.active_relays():
         return None
     if status.facts.only_consumes():
         return passed("this service only consumes, so it needs no relay")
     if status.facts.is_between_runs():
         return passed("a scheduler starts the relay, and its next run is not overdue")
+
     return unknown("no relay is registered, but a lock on the outbox may be the cause", "pillarbox status")
 
 
@@ -161,6 +166,7 @@ def leases(context: CheckContext) -> Iterator[Evidence]:
         yield warned(text, "pillarbox status  # rebalancing takes a second or two")
     else:
         yield passed(text)
+
     for finding in list_findings(status, "relay-stalled", "crash-loop"):
         yield warned(finding.title, "pillarbox status")
 
@@ -177,11 +183,13 @@ def fencing(context: CheckContext) -> Iterator[Evidence]:
     for name, table in triggers:
         drop = f"DROP TRIGGER {outbox.quote(name)}{f' ON {table}' if outbox.dialect == 'postgresql' else ''};"
         yield warned(f"the trigger {name} on {table} can change the rows that relays write", drop)
+
     if outbox.dialect == "mysql":
         privileges = outbox.query(server.read_privileges, None, _FENCED_TABLES).by_table
         if not all("TRIGGER" in granted for granted in privileges.values()):
             grant = outbox.grant_statement(f"TRIGGER ON {outbox.quote(outbox.url.database or '')}.*")
             raise CannotCheckError("this user cannot see triggers", grant)
+
     if not triggers:
         yield passed("the relays' tables have no triggers")
 
@@ -196,8 +204,10 @@ def retry_policy(context: CheckContext) -> Iterator[Evidence]:
     yield built_in(f"configured backoff: {policy.base:g} to {policy.cap:g} s, with {policy.max_attempts:,} attempts")
     if not policy.jitter:
         yield warned("relay.retry.jitter is off", "export PILLARBOX_RELAY__RETRY__JITTER=true")
+
     if policy.base == policy.cap:
         fix = "export PILLARBOX_RELAY__RETRY__BASE=1 PILLARBOX_RELAY__RETRY__CAP=60"
         yield warned("the retry delay does not increase", fix)
+
     if (total := policy.max_attempts * policy.cap) > _MAX_RETRY_SECONDS:
         yield warned(f"an event may be retried for {age(total)}", "export PILLARBOX_RELAY__RETRY__MAX_ATTEMPTS=10")

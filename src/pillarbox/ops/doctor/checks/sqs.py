@@ -26,6 +26,7 @@ def sqs_queues(context: CheckContext) -> Iterator[Evidence]:
     """Read each SNS topic's subscriptions, and each SQS queue's type, retention and redrive policy."""
     if context.broker_scheme not in ("sqs", "sns"):
         raise NotApplicableError("applies only to Amazon SQS and SNS")
+
     from pillarbox.brokers.sqs.subscriptions import read_routes
 
     routes = context.query_broker(partial(read_routes, timeout=REQUEST_TIMEOUT))
@@ -40,9 +41,11 @@ def sqs_queues(context: CheckContext) -> Iterator[Evidence]:
         elif not route.queues:
             fix = "aws sns subscribe --topic-arn TOPIC_ARN --protocol sqs --notification-endpoint QUEUE_ARN"
             yield failed(f"no existing queue is subscribed to {name}", fix)
+
     queues = {queue.name: queue for route in routes.values() if route for queue in route.queues}
     for queue in queues.values():
         yield from _check_settings(queue, context.options.inbox_retention)
+
     yield from context.report_unchecked_destinations()
 
 
@@ -52,13 +55,16 @@ def _check_settings(queue: Queue, inbox_retention: float) -> Iterator[Evidence]:
         yield passed(f"{queue.name} is a FIFO queue")
     else:
         yield warned(f"{queue.name} is a standard queue, which does not keep the order", "Use a FIFO queue.")
+
     if problem := queue.redrive_problem:
         yield failed(problem, f"{change} RedrivePolicy=")
+
     retention = int(queue.attributes.get("MessageRetentionPeriod", _DEFAULT_RETENTION_SECONDS))
     if retention < _DEFAULT_RETENTION_SECONDS:
         yield warned(
             f"{queue.name} deletes unread events after {age(retention)}", f"{change} MessageRetentionPeriod=1209600"
         )
+
     if retention >= inbox_retention:
         text = f"{queue.name} keeps events for {age(retention)}, so they outlast their inbox records"
         yield warned(text, "Keep inbox records longer.")

@@ -103,6 +103,7 @@ def _read_row_ages(connection: Connection, table: str, keys: list[str]) -> dict[
     )
     if (primary_key := connection.execute(text(sql), {"table": quoted}).first()) is None:
         return None
+
     name, column, column_type = primary_key
     sql = (
         "SELECT k, age(b.xmin) FROM unnest(CAST(:keys AS text[])) k"
@@ -142,13 +143,15 @@ def compare_inbox_with_rows(connection: Connection, consumer: str) -> InboxCompa
     record_ages = [*connection.scalars(text(sql), {"name": consumer})]
     tables = connection.execute(text(_BUSINESS_TABLES)).all()
     readable = [name for name, allowed in tables[:_MAX_TABLES] if allowed]
-    complete, row_ages = len(readable) == len(tables), set[int]()
+    complete = len(readable) == len(tables)
+    row_ages = set[int]()
     for name in readable:
         pages = connection.scalar(text("SELECT pg_relation_size(CAST(:name AS regclass)) / 8192"), {"name": name})
         first_page = max(0, pages - _MAX_PAGES)
         complete &= first_page == 0
         sql = f"SELECT DISTINCT age(xmin) FROM ONLY {name} WHERE ctid >= '({first_page},0)' AND age(xmin) = ANY(:ages)"
         row_ages.update(connection.scalars(text(sql), {"ages": record_ages}))
+
     return InboxComparison(len(record_ages), sum(age in row_ages for age in record_ages), complete)
 
 
@@ -217,7 +220,8 @@ def _seek_to_tail(connection: Connection, end: BinlogPosition) -> BinlogPosition
     If the search takes too long, return `end` itself. The caller then reads only the transactions that committed
     during the search.
     """
-    position, deadline = BinlogPosition(end.file, _FIRST_OFFSET), time.monotonic() + _SEEK_TIMEOUT
+    position = BinlogPosition(end.file, _FIRST_OFFSET)
+    deadline = time.monotonic() + _SEEK_TIMEOUT
     while end.offset - position.offset > _TAIL_BYTES and (entries := _show_events(connection, position, _SEEK_STEP, 1)):
         if time.monotonic() > deadline:
             return end
@@ -254,7 +258,9 @@ def _group_into_transactions(entries: Iterable[_BinlogEntry]) -> Iterator[Binlog
     inserted: set[str] = set()
     for position, event_type, info in entries:
         if event_type in ("Query", "Gtid") and info.startswith("BEGIN"):
-            start, table_by_id, inserted = position, {}, set()
+            start = position
+            table_by_id = {}
+            inserted = set()
         elif event_type == "Table_map" and (match := _TABLE_ID.match(info)):
             table_by_id[match[1]] = match[2]
         elif event_type.startswith("Write_rows") and (match := _TABLE_ID.match(info)) and match[1] in table_by_id:

@@ -63,7 +63,8 @@ def primary_key(connection: Connection, table: str) -> tuple[str, ...]:
 
 
 def unique_keys(connection: Connection, table: str) -> set[tuple[str | None, ...]]:
-    inspector, name = inspect(connection), naming_of(connection).name(table)
+    inspector = inspect(connection)
+    name = naming_of(connection).name(table)
     indexes = {tuple(index["column_names"]) for index in inspector.get_indexes(name) if index["unique"]}
     return indexes | {tuple(constraint["column_names"]) for constraint in inspector.get_unique_constraints(name)}
 
@@ -133,11 +134,13 @@ def explain_relay_query(connection: Connection) -> QueryPlan:
         lines = connection.exec_driver_sql(f"EXPLAIN (COSTS OFF) SELECT * FROM {from_clause}", values).scalars().all()
         step = next(line.strip(" ->") for line in lines if naming_of(connection).name("pillarbox_ready") in line)
         return QueryPlan(step, step.startswith("Index") and not any("Sort" in line for line in lines))
+
     if connection.dialect.name == "sqlite":
         from_clause, values = SqliteStatements().ready_from_clause(*arguments)
         steps = connection.exec_driver_sql(f"EXPLAIN QUERY PLAN SELECT * FROM {from_clause}", values)
         step = next(row.detail for row in steps if "r" in row.detail.split())  # `r` is the alias of pillarbox_ready.
         return QueryPlan(step, "PRIMARY KEY" in step)
+
     from_clause, values = MysqlStatements().ready_from_clause([Span(0, 0, 2**62), Span(1, 0, 2**62)], 2_000, "")
     row = connection.exec_driver_sql(f"EXPLAIN FORMAT=TRADITIONAL SELECT * FROM {from_clause}", values).all()[0]
     return QueryPlan(f"type {row.type}, key {row.key}", row.key == "PRIMARY" and "filesort" not in (row.Extra or ""))
@@ -204,4 +207,5 @@ def newest_inbox_record_ages(connection: Connection) -> dict[str, float]:
         # The result is None if the consumer's records were pruned after the previous query.
         if (seconds := connection.scalar(newest, {"name": name})) is not None:
             ages[name] = max(0.0, float(seconds))
+
     return ages

@@ -107,18 +107,23 @@ def reconcile(
     outboxes = [outbox for outbox in systems.outboxes if outbox.name in scope.outboxes or not scope.outboxes]
     if not outboxes:
         raise DatabaseUnavailableError(" ".join(f"{gap.system}: {gap.reason}" for gap in systems.unavailable))
+
     with _prepare_output_paths(out) as (output_path, scratch_path, partial_path):
         if resume and not scratch_path.exists():
             raise InvalidFileError(f"There is nothing to resume: {scratch_path} does not exist.", fix="Omit --resume.")
+
         outboxes[0].transactions.read(check_schema)
         with open_scratch_store(scratch_path) as store:
             since, until, row_ids = _determine_period(systems, outboxes, scope, store, resume=resume)
-            collector, rows_read = Collector(systems, outboxes, scope, store, since, on_progress), Counter[str]()
+            collector = Collector(systems, outboxes, scope, store, since, on_progress)
+            rows_read = Counter[str]()
             expected = collector.collect(row_ids, until.timestamp())
             with partial_path.open("wb") as file:
                 results = _classify_all(store, expected, systems, rows_read, collector.gaps)
                 summary = _write_results(results, file, examples)
+
             partial_path.replace(output_path)
+
         checked = [
             name
             for name, state in expected.consumers.items()
@@ -129,6 +134,7 @@ def reconcile(
         )
         if report.complete:
             scratch_path.unlink()
+
         return report
 
 
@@ -137,6 +143,7 @@ def _prepare_output_paths(out: Path | None) -> Iterator[tuple[Path, Path, Path]]
     """Yield the paths of the output file, the scratch file, and the output while it is still being written."""
     if out is not None and out.exists() and not out.is_file():
         raise InvalidFileError(f"{out} is not a regular file.")
+
     try:
         with TemporaryDirectory(prefix="pillarbox-") if out is None else nullcontext("") as directory:
             path = out or Path(directory, "reconcile")
@@ -150,13 +157,16 @@ def _determine_period(
     systems: Systems, outboxes: Sequence[OutboxAccess], scope: Scope, store: ScratchStore, *, resume: bool
 ) -> tuple[datetime, datetime, dict[str, range]]:
     """Return the start time, the end time and each outbox's event row IDs. Store them for a resumed run to reuse."""
-    first, names = outboxes[0].transactions, [outbox.name for outbox in systems.outboxes]
+    first = outboxes[0].transactions
+    names = [outbox.name for outbox in systems.outboxes]
     options = repr((scope, [inbox.name for inbox in systems.inboxes], systems.consumers))
     # Outboxes must be read before the broker. So if different outboxes are available now, the run starts again.
     if not resume or store.read_checkpoint("outboxes") != names:
-        since, until = resolve_time(first, scope.since), first.read(clock.read)
+        since = resolve_time(first, scope.since)
+        until = first.read(clock.read)
         if since > until:
             raise ConfigError(f"{since} is in the future: the database's time is {until}.", fix="Times are in UTC.")
+
         ranges = {
             outbox.name: outbox.transactions.read(partial(events.row_ids_between, since=since)) for outbox in outboxes
         }
@@ -164,9 +174,11 @@ def _determine_period(
         bounds = {name: [row_ids.start, row_ids.stop] for name, row_ids in ranges.items()}
         store.save("period", [options, since.timestamp(), until.timestamp(), bounds])
         store.save("outboxes", names)
+
     stored_options, start_time, end_time, bounds = store.read_checkpoint("period")
     if stored_options != options:
         raise InvalidFileError("The interrupted run had other options.", fix="Use the same options, or omit --resume.")
+
     ranges = {name: range(*row_ids) for name, row_ids in bounds.items()}
     return datetime.fromtimestamp(start_time, UTC), datetime.fromtimestamp(end_time, UTC), ranges
 
@@ -179,13 +191,16 @@ def _classify_all(
         outbox_rows_before = rows_read["outbox"]
         for observation in observations:
             rows_read[observation.system] += 1
+
         if rows_read["outbox"] > outbox_rows_before:  # The outbox has this event.
             yield from classify_event(observations, expected)
             continue
+
         unknown_events[observations[0].event_id] = observations
         if len(unknown_events) == _LOOKUP_BATCH_SIZE:
             yield from _classify_unknown(unknown_events, expected, systems, gaps)
             unknown_events = {}
+
     yield from _classify_unknown(unknown_events, expected, systems, gaps)
 
 
@@ -198,15 +213,19 @@ def _classify_unknown(
     """
     if not unknown or any(gap.system == _GHOST_LOOKUP for gap in gaps):  # Do not repeat a lookup that failed.
         return
+
     if systems.unavailable:  # The events may be in an outbox that cannot be searched.
         gaps.append(Gap(_GHOST_LOOKUP, "it needs all outboxes", failed=True))
         return
+
     with record_failure(_GHOST_LOOKUP, gaps):
         for outbox in systems.outboxes:
             if not unknown:
                 break
+
             for event in outbox.transactions.read(partial(events.get_by_event_ids, event_ids=[*unknown])):
                 unknown.pop(event.event_id, None)
+
         for observations in unknown.values():
             yield from classify_unknown_event(observations, expected)
 
@@ -214,13 +233,17 @@ def _classify_unknown(
 def _write_results(
     results: Results, file: BinaryIO, max_examples: int
 ) -> tuple[dict[DiscrepancyKind, int], dict[BenignReason, int], tuple[Discrepancy, ...]]:
-    counts, benign, examples = Counter[DiscrepancyKind](), Counter[BenignReason](), list[Discrepancy]()
+    counts = Counter[DiscrepancyKind]()
+    benign = Counter[BenignReason]()
+    examples = list[Discrepancy]()
     for result in results:
         if isinstance(result, BenignReason):
             benign[result] += 1
             continue
+
         file.write(result.to_json_line())
         counts[result.kind] += 1
         if counts[result.kind] <= max_examples:
             examples.append(result)
+
     return {kind: counts[kind] for kind in DiscrepancyKind if kind in counts}, dict(benign), tuple(examples)

@@ -89,16 +89,19 @@ def classify_event(observations: Sequence[Observation], expected: Expectations) 
     needs_business_row = (deliveries[0].event_type, deliveries[0].routing_key) in expected.business_types
     if needs_business_row and not _filter_by_system(observations, "business"):
         yield Discrepancy(DiscrepancyKind.NO_BUSINESS_ROW, deliveries[0].event_id, "business", deliveries[0].event_type)
+
     reached_broker = []
     for delivery in deliveries:
         if delivery.state == "SENT":
             result = _check_broker(delivery, observations, expected.topics.get(delivery.name))
         else:
             result = _classify_unpublished(delivery)
+
         if result is not None:
             yield result
         if result is None or result is BenignReason.EXPIRED:
             reached_broker.append(delivery)
+
     yield from _check_consumers(reached_broker, observations, expected)
     if len({(observation.system, observation.name) for observation in observations}) < len(observations):
         yield from _find_duplicates(observations)
@@ -106,10 +109,12 @@ def classify_event(observations: Sequence[Observation], expected: Expectations) 
 
 def classify_unknown_event(observations: Sequence[Observation], expected: Expectations) -> Results:
     """Check an event ID that is not in any outbox. The caller has searched the outboxes again after all other reads."""
-    event_id, added_no_later_than = observations[0].event_id, _creation_time_upper_bound(observations)
+    event_id = observations[0].event_id
+    added_no_later_than = _creation_time_upper_bound(observations)
     if _parse_uuid(event_id) is None and not _filter_by_system(observations, "business"):
         # Outboxes use only UUIDs, so this ID is either a custom inbox key or the ID of another producer's message.
         return
+
     in_consumers = all(seen.system in ("inbox", "parked", "effect") for seen in observations)
     if in_consumers and all(seen.name in expected.unrelated_consumers for seen in observations):
         yield BenignReason.OTHER_OUTBOX
@@ -141,13 +146,17 @@ def _check_broker(
     """Return why the event is missing from the broker, or None if it is there or the topic was not read."""
     if topic is None or any(record.name == receipt.name for record in _filter_by_system(observations, "broker")):
         return None
+
     if receipt.offset is None:
         if topic.compacted or (_creation_time_upper_bound([receipt]) or 0.0) < topic.expired_before:
             return BenignReason.EXPIRED
+
         return _build_discrepancy(DiscrepancyKind.LOST, receipt, receipt.name, "it has a receipt")
+
     retained = topic.retained.get(receipt.partition, range(0))
     if receipt.offset < retained.start or (topic.compacted and receipt.offset in retained):
         return BenignReason.EXPIRED
+
     evidence = (
         f"the receipt points to {receipt.partition}/{receipt.offset};"
         f" the partition's offsets range from {retained.start} to {retained.stop}"
@@ -169,10 +178,12 @@ def _check_consumers(
                 is_dead = parked.state == "DEAD"
                 kind = DiscrepancyKind.CONSUMER_DEAD_LETTER if is_dead else DiscrepancyKind.CONSUMER_WAITING
                 yield Discrepancy(kind, parked.event_id, parked.name, parked.detail)
+
     # An "effect" observation is a consumer's call to another service with an unknown outcome.
     for effect in _filter_by_system(observations, "effect"):
         accounted_for.add(effect.name)
         yield Discrepancy(DiscrepancyKind.IN_DOUBT, effect.event_id, effect.name, effect.detail)
+
     for name, consumer in expected.consumers.items():
         for receipt in receipts if name not in accounted_for else ():
             if receipt.route in consumer.routes:
@@ -185,10 +196,12 @@ def _classify_unapplied(
     sent_at = receipt.at or 0.0
     if sent_at > in_flight_after:
         return BenignReason.IN_FLIGHT
+
     if sent_at < consumer.watermarks.get((receipt.name, receipt.partition), 0.0):
         return _build_discrepancy(
             DiscrepancyKind.NOT_APPLIED, receipt, name, f"the consumer has handled later events of {receipt.name}"
         )
+
     return _build_discrepancy(
         DiscrepancyKind.BEHIND, receipt, name, f"the consumer has handled no later events of {receipt.name}"
     )

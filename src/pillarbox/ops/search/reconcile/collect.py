@@ -125,18 +125,22 @@ class Collector:
         for outbox in self._outboxes:
             size = max(_SAMPLE_SIZE // len(self._outboxes), 20)
             sample += outbox.transactions.read(partial(_read_sample, below=row_ids[outbox.name].stop, size=size))
+
         with broker.open_reader() if broker and broker.open_reader else nullcontext() as reader:
             for outbox in self._outboxes:
                 self._read_outbox(
                     outbox, row_ids[outbox.name], reader.topic_of if reader else lambda destination: destination.name
                 )
+
             business_was_read = self._read_business_rows()
             topics = self._read_topics(reader, {destination for event in sample for destination in event.destinations})
+
         records = self._read_inboxes([event.event_id for event in sample])
         consumers = self._decide_expected_events(records)
         business_matches = self._store.matching_routes("business") if business_was_read else []
         if business_was_read and not business_matches:
             self.gaps.append(Gap("business", "the query returns no event from this period"))
+
         return Expectations(
             in_flight_after=started_at - self._scope.grace,
             pruned_before=max(outbox.transactions.read(self._read_pruned_before) for outbox in self._outboxes),
@@ -178,18 +182,22 @@ class Collector:
         if self._scope.business is None:
             self.gaps.append(Gap("business", "no query was given (--business SQL)"))
             return False
+
         with record_failure("business", self.gaps):
             for outbox in self._outboxes:
                 self._run_user_query(
                     outbox.transactions, self._scope.business, "business", "", f"business {outbox.name}"
                 )
+
             return True
+
         return False
 
     def _run_user_query(self, transactions: Transactions, sql: str, system: str, name: str, source: str) -> None:
         """Store the rows of a user's query. Such a query cannot be resumed, so it starts again if interrupted."""
         if self._store.read_checkpoint(source) is _FINISHED:
             return
+
         since = self._compute_start_time(transactions)
 
         def save(event_ids: list[str]) -> None:
@@ -200,6 +208,7 @@ class Collector:
         def run(connection: Connection) -> None:
             if self._store.read_checkpoint(source):
                 self._store.delete_observations(system, source)
+
             stream_event_ids(connection, sql, since, save)
 
         transactions.read(run)
@@ -211,17 +220,21 @@ class Collector:
         if reader is None:
             self.gaps.append(build_unreadable_broker_gap(self._outbox.broker))
             return {}
-        receipt_offsets, topics = self._store.lowest_offsets(), {}
+
+        receipt_offsets = self._store.lowest_offsets()
+        topics = {}
         required = {*receipt_offsets, *self._scope.topics}
         names = {*required, *map(reader.topic_of, sampled)}
         if not names:
             self.gaps.append(Gap(BROKER, "the outbox has no topics to read (--topic NAME)"))
+
         with record_failure(BROKER, self.gaps):
             for name in sorted(names):
                 try:
                     topics[name] = self._read_topic(reader, name, receipt_offsets.get(name, {}))
                 except SourceMissingError as error:
                     self.gaps.append(Gap(f"topic {name}", error.message, failed=name in required))
+
         return topics
 
     def _read_topic(self, reader: TopicReader, topic: str, receipt_offsets: Mapping[int, int | None]) -> TopicState:
@@ -229,10 +242,12 @@ class Collector:
             # Record timestamps come from a relay's clock, which may be wrong. The outbox's receipts (records of
             # published events) contain offsets. If a receipt has a lower offset than the search by timestamp
             # finds, start at the receipt's offset.
-            retained, wanted = reader.offsets(topic), reader.offsets(topic, self._since - _TIME_MARGIN)
+            retained = reader.offsets(topic)
+            wanted = reader.offsets(topic, self._since - _TIME_MARGIN)
             for partition, offsets in wanted.items():
                 if (lowest := receipt_offsets.get(partition)) is not None:
                     wanted[partition] = range(max(retained[partition].start, min(offsets.start, lowest)), offsets.stop)
+
             return wanted
 
         def read_batches(checkpoint: list[list[int]] | None) -> _Batches:
@@ -246,6 +261,7 @@ class Collector:
                         observations.append(
                             Observation(record.event_id, "broker", topic, record.at, record.partition, record.offset)
                         )
+
                 yield observations, [[number, offsets.start, offsets.stop] for number, offsets in remaining.items()]
 
         self._read_resumable(f"topic {topic}", read_batches)
@@ -269,14 +285,17 @@ class Collector:
                     records[name].heartbeats += found.heartbeats
                     records[name].uses_outbox |= found.uses_outbox
                     databases_by_consumer.setdefault(name, []).append(database)
+
         # The user may have named a consumer that was not found. If every database has responded, that consumer has no
         # inbox records, so it counts as completely read.
         if len(has_inbox) == len(self._systems.inboxes):
             if any(has_inbox):
                 for name in self._systems.consumers:
                     records[name].uses_outbox = True
+
             if not records:
                 self.gaps.append(NO_INBOX)
+
         for name, sql in self._scope.applied.items():
             # Run the query in the databases that have the consumer's inbox records, or else in the last database.
             last = (self._systems.inboxes or [self._outbox])[-1]
@@ -284,12 +303,14 @@ class Collector:
             with record_failure(f"the query of {name}", self.gaps):
                 for reader in readers:
                     self._run_user_query(reader.transactions, sql, "applied", name, f"applied {name} {reader.name}")
+
         return records
 
     def _read_inbox(self, database: InboxAccess, sample_ids: Sequence[str]) -> dict[str, ConsumerRecords] | None:
         consumers = database.transactions.read(partial(inbox.list_consumers, optional=database.optional))
         if consumers is None:
             return None
+
         records = {}
         for name in filter(self._systems.includes_consumer, consumers):
             # Read the parked events first, because an event gets its inbox record before it is removed from them.
@@ -301,8 +322,10 @@ class Collector:
                 database.transactions.read(partial(heartbeats.read, consumer=name)),
                 name in self._systems.consumers or not sample_ids or database.transactions.read(applied_sample),
             )
+
         for state in inbox.IN_DOUBT_STATES:
             self._read_effects(database, state)
+
         return records
 
     def _read_parked(self, database: InboxAccess, consumer: str) -> None:
@@ -341,7 +364,8 @@ class Collector:
             while page := database.transactions.read(
                 partial(read_page, since=datetime.fromtimestamp(since, UTC), after=after)
             ):
-                since, after = page[-1].started_at.timestamp(), page[-1].effect_id
+                since = page[-1].started_at.timestamp()
+                after = page[-1].effect_id
                 not_running = (effect for effect in page if state != "started" or effect.started_at <= grace_start)
                 wanted = (effect for effect in not_running if self._systems.includes_consumer(effect.consumer))
                 yield [*map(_observe_effect, wanted)], (since, after)
@@ -352,8 +376,10 @@ class Collector:
         """Work out which events each consumer should apply, and add the undecided events to `unchecked`."""
         if not records:
             return {}
+
         all_matches = sorted(self._store.matching_routes("inbox"), key=lambda match: match.last_sent_at or 0.0)
-        published, retired = self._store.published_routes(), self._read_retired_names()
+        published = self._store.published_routes()
+        retired = self._read_retired_names()
         unread_topics = {route.topic for route in published} - retired
         consumers = {}
         for name in sorted(records):
@@ -370,9 +396,11 @@ class Collector:
             elif not consumers[name].routes:
                 reason = f"it has handled none of these events; if it should have, pass --consumer {name}=DESTINATION"
                 self.gaps.append(Gap(f"consumer {name}", reason))
+
         if unread_topics and not self._systems.consumers:
             reason = "no consumer was found; add its database (--inbox URL), or pass --consumer NAME=DESTINATION"
             self.unchecked.append(Gap(f"the events in {join_names(unread_topics)}", reason))
+
         return consumers
 
     def _read_retired_names(self) -> set[str]:
@@ -434,5 +462,6 @@ def _observe_parked(row: parked_health.ParkedRow) -> Observation:
 
 
 def _observe_effect(effect: inbox.EffectRow) -> Observation:
-    detail, started_at = f"{effect.step}, effect {effect.effect_id}", effect.started_at.timestamp()
+    detail = f"{effect.step}, effect {effect.effect_id}"
+    started_at = effect.started_at.timestamp()
     return Observation(effect.event_id, "effect", effect.consumer, started_at, state=effect.state, detail=detail)

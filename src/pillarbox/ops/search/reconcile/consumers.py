@@ -57,7 +57,8 @@ class ConsumerScope:
         """Name the types that the consumer may or may not need, and say how to check them."""
         unchecked = defaultdict(set)
         for route in routes:
-            handles, receives = self._handles(route), self.receives(route)
+            handles = self._handles(route)
+            receives = self.receives(route)
             if handles and receives is None:
                 advice = f"if it should receive them, pass --consumer {self.name}=DESTINATION"
             elif handles is None and receives and self.records.event_types:
@@ -66,7 +67,9 @@ class ConsumerScope:
                 advice = f"it does not report its handlers; if it needs them, pass --consumer {self.name}=DESTINATION"
             else:
                 continue
+
             unchecked[advice].add(f"{route.event_type} in {route.topic}")
+
         return [f"{join_names(names)}: {advice}" for advice, names in sorted(unchecked.items())]
 
     def receives(self, route: Route) -> bool | None:
@@ -77,18 +80,21 @@ class ConsumerScope:
             return False
         if (route.topic, route.routing_key) in self._applied_addresses:
             return True
+
         # Only the broker knows its bindings, and another outbox's broker can have a topic with the same name.
         is_source = any(route.topic in report.sources for report in self._latest_reports)
         return True if is_source and self._uses_outbox and not route.routing_key else None
 
     def _handles(self, route: Route) -> bool | None:
         """Return whether the consumer needs the route's type, or None if that is unknown."""
-        name, reports = route.event_type, self._latest_reports
+        name = route.event_type
+        reports = self._latest_reports
         is_ignored = reports and all(name in report.ignored and name not in report.event_types for report in reports)
         if not is_ignored and (name in self.records.event_types or route in self.applied):
             return True
         if not self.records.event_types and route.topic in self.named_topics:
             return True
+
         # The records of a stopped consumer can be older than its code, for example after a restore.
         return False if self._running_reports else None
 

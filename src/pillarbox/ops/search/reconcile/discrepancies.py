@@ -59,7 +59,8 @@ class Discrepancy:
 
 def read_file(path: Path) -> Iterator[Discrepancy]:
     """Yield the discrepancies in a file. Raises InvalidFileError (PB-078) at the first invalid line."""
-    decoder, line_number = msgspec.json.Decoder(Discrepancy), 0
+    decoder = msgspec.json.Decoder(Discrepancy)
+    line_number = 0
     try:
         with path.open("rb") as lines:
             for line in lines:

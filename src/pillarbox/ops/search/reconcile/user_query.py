@@ -38,6 +38,7 @@ def stream_event_ids(connection: Connection, sql: str, since: datetime, on_batch
     query = text(sql.strip().rstrip(";"))
     if "since" in query.compile().params:
         query = query.bindparams(bindparam("since", since, type_=DateTime(timezone=True)))
+
     try:
         with _read_only(connection), connection.execute(query.execution_options(yield_per=_BATCH_SIZE)) as result:
             for rows in result.partitions(_BATCH_SIZE):
@@ -45,6 +46,7 @@ def stream_event_ids(connection: Connection, sql: str, since: datetime, on_batch
     except (exc.StatementError, exc.ResourceClosedError) as error:
         if classify_error(error) in (ErrorKind.UNAVAILABLE, ErrorKind.LOCK_CONFLICT):
             raise
+
         message = " ".join(str(getattr(error, "orig", error)).split())
         raise InvalidQueryError(f"The query {sql[:200]!r} failed: {message}") from error
 

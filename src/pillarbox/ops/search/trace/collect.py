@@ -113,15 +113,19 @@ class TraceFacts:
 def collect_facts(systems: Systems, event_id: str) -> TraceFacts:
     """Query all systems. Those that fail or cannot be checked are listed in `gaps`."""
     gaps = list(systems.unavailable)
-    facts, broker = TraceFacts(event_id), None
+    facts = TraceFacts(event_id)
+    broker = None
     for outbox in systems.outboxes:
         broker = outbox.broker
         with record_failure(outbox.name, gaps):
             facts = outbox.transactions.read(partial(_read_outbox, name=outbox.name, event_id=event_id))
+
         if facts.outbox or facts.archived_at:
             break
+
     if facts.outbox is None and facts.has_outbox:
         gaps.append(Gap(BROKER, gettext("the event's offset is not recorded; use `reconcile` to search whole topics")))
+
     at_broker = _check_broker(broker, facts.outbox.deliveries if facts.outbox else (), gaps)
     return replace(_read_inboxes(systems, facts, gaps), at_broker=tuple(at_broker), gaps=tuple(gaps))
 
@@ -129,9 +133,11 @@ def collect_facts(systems: Systems, event_id: str) -> TraceFacts:
 def _read_outbox(connection: Connection, name: str, event_id: str) -> TraceFacts:
     if not check_installation(connection):
         return TraceFacts(event_id, has_outbox=False)
+
     deliveries = read_deliveries(connection, events.get_by_event_ids(connection, [event_id]))
     if not deliveries:
         return TraceFacts(event_id, archived_at=events.read_archived_at(connection, event_id))
+
     event = deliveries[0].event
     record = OutboxRecord(
         name,
@@ -177,18 +183,22 @@ def _check_broker(
                     presences.append((delivery, _check_position(reader, delivery, delivery.offset)))
     elif published:
         gaps.append(build_unreadable_broker_gap(broker))
+
     return presences
 
 
 def _check_position(reader: TopicReader, delivery: DeliveryState, offset: int) -> Presence:
-    topic, partition = reader.topic_of(delivery.destination), delivery.partition or 0
+    topic = reader.topic_of(delivery.destination)
+    partition = delivery.partition or 0
     retained = reader.offsets(topic).get(partition, range(0))
     if offset not in retained:
         return "expired" if offset < retained.start else "missing"
+
     batches = reader.read(topic, {partition: range(offset, offset + 1)})
     event_ids = [record.event_id for batch in batches for record in batch]
     if event_ids == [delivery.event.event_id]:
         return "there"
+
     return "expired" if not event_ids and reader.is_compacted(topic) else "missing"
 
 
@@ -201,6 +211,7 @@ def _read_inboxes(systems: Systems, facts: TraceFacts, gaps: list[Gap]) -> Trace
             if not (facts.outbox or facts.archived_at or any(record.applied_at or record.parked for record in records)):
                 resolve = partial(inbox.resolve_producer_id, event_id=facts.event_id)
                 facts = replace(facts, event_id=database.transactions.read(resolve))
+
             read = partial(_read_inbox, optional=database.optional, systems=systems, facts=facts)
             inbox_records = database.transactions.read(read)
             url = None if database.optional else database.name
@@ -208,19 +219,24 @@ def _read_inboxes(systems: Systems, facts: TraceFacts, gaps: list[Gap]) -> Trace
             if inbox_records and facts.outbox:
                 event_ids = [facts.event_id, *(delivery.event.event_id for delivery in facts.outbox.neighbors)]
                 states += database.transactions.read(partial(read_consumer_states, event_ids=event_ids))
+
             has_inbox.append(inbox_records is not None)
+
     if outbox := facts.outbox:
         states = [state for state in states if systems.includes_consumer(state.consumer)]
         add = partial(add_consumer_states, states=states, complete=0 < len(has_inbox) == len(systems.inboxes))
         outbox = replace(outbox, deliveries=add(outbox.deliveries), neighbors=add(outbox.neighbors))
         facts = replace(facts, outbox=outbox)
+
     # If a database did not respond, it may have a consumer's record. So report missing records only if all responded.
     if len(has_inbox) == len(systems.inboxes):
         if any(has_inbox):
             without_records = systems.consumers.keys() - {record.name for record in records}
             records += [ConsumerRecord(name, expected=True) for name in sorted(without_records)]
+
         if not records:
             gaps.append(NO_INBOX)
+
     return replace(facts, consumers=tuple(_merge_by_consumer(records)))
 
 
@@ -242,6 +258,7 @@ def _read_inbox(
     consumers = inbox.list_consumers(connection, optional=optional)
     if consumers is None:
         return None
+
     # Read the parked event first, because it gets its inbox record before it is removed.
     parked, actions = parked_health.find_event(connection, facts.event_id)
     tracebacks = parked_health.read_tracebacks(connection, facts.event_id) if parked else {}

@@ -60,27 +60,34 @@ def build_verdict(facts: TraceFacts) -> Verdict:
     """Return the verdict. If no problem was found but a system did not respond, the verdict is "unknown"."""
     if facts.outbox and {delivery.state for delivery in facts.outbox.deliveries} == {"CANCELED"}:
         return Verdict("canceled", gettext("Canceled while it was scheduled. It will never be published."), ok=True)
+
     if facts.outbox and facts.outbox.event.is_erased:
         is_applied = any(consumer.applied_at and not consumer.is_discarded for consumer in facts.consumers)
         return Verdict("erased", gettext("Its payload was erased, so it cannot be published again."), ok=is_applied)
+
     if problem := next(_find_problems(facts), None):
         return problem
     if unavailable := ", ".join(dict.fromkeys(gap.system for gap in facts.gaps if gap.failed)):
         return Verdict("unknown", gettext("Unknown: no response from {systems}.", systems=unavailable))
+
     applied_by = ", ".join(consumer.name for consumer in facts.consumers if consumer.applied_at)
     if facts.outbox is None:
         return _verdict_when_not_in_outbox(facts, applied_by)
+
     for delivery in facts.outbox.deliveries:
         if delivery.state == "SCHEDULED":
             summary = gettext("Scheduled for {time:%F %T} UTC.", time=delivery.due_at)
             return Verdict("scheduled", summary, ok=True)
+
     if late_consumers := ", ".join(
         consumer.name for consumer in facts.consumers if consumer.expected and not consumer.applied_at
     ):
         summary = gettext("Published, but not yet handled by {consumers}.", consumers=late_consumers)
         return Verdict("not_applied", summary, _reconcile_command(facts.outbox))
+
     if applied_by:
         return Verdict("applied", gettext("Published, and handled by {consumers}.", consumers=applied_by), ok=True)
+
     summary = gettext("The broker confirmed it. No consumer is known to have handled it.")
     return Verdict("sent", summary, "pillarbox status", unverified=True)
 
@@ -90,11 +97,14 @@ def _verdict_when_not_in_outbox(facts: TraceFacts, applied_by: str) -> Verdict:
         return Verdict("applied", gettext("Handled by {consumers}.", consumers=applied_by), ok=True)
     if not facts.has_outbox:
         return Verdict("not_found", gettext("Not found. No consumer has received it, or its inbox record was pruned."))
+
     if facts.archived_at and applied_by:
         summary = gettext("Pruned and archived; handled by {consumers}.", consumers=applied_by)
         return Verdict("archived", summary, ok=True)
+
     if facts.archived_at:
         return Verdict("archived", gettext("Pruned and archived."), unverified=True)
+
     if applied_by:
         summary = gettext(
             "Handled by {consumers}, but not in the outbox."
@@ -102,6 +112,7 @@ def _verdict_when_not_in_outbox(facts: TraceFacts, applied_by: str) -> Verdict:
             consumers=applied_by,
         )
         return Verdict("not_in_outbox", summary, "pillarbox reconcile --since 1h")
+
     return Verdict("not_found", gettext("Not found. It was never committed, was pruned, or belongs to another outbox."))
 
 
@@ -114,8 +125,10 @@ def _find_problems(facts: TraceFacts) -> Iterator[Verdict]:
     if facts.outbox and facts.outbox.by_debezium and deliveries and deliveries[0].state == "PENDING":
         summary = gettext("Committed. Debezium may have published it already; receipts are written later.")
         yield Verdict("pending", summary, "pillarbox debezium confirm")
+
     for state in ("ORPHAN", "DEAD", "HELD", "RETRY", "PENDING", "DISCARDED"):
         yield from (_unpublished_verdict(delivery) for delivery in deliveries if delivery.state == state)
+
     for delivery, presence in facts.at_broker:
         if presence == "missing" and facts.outbox:
             summary = gettext(
@@ -123,6 +136,7 @@ def _find_problems(facts: TraceFacts) -> Iterator[Verdict]:
                 position=_format_position(delivery),
             )
             yield Verdict("lost", summary, _reconcile_command(facts.outbox))
+
     for consumer in facts.consumers:
         will_be_retried = consumer.parked is not None and consumer.parked.state != "DEAD"  # That can end the doubt.
         for effect in consumer.effects:
@@ -131,8 +145,10 @@ def _find_problems(facts: TraceFacts) -> Iterator[Verdict]:
                     "{consumer} started {step!r}, and the outcome is unknown.", consumer=consumer.name, step=effect.step
                 )
                 yield Verdict("in_doubt", summary, f"pillarbox effects show {effect.effect_id}")
+
         if consumer.parked:
             yield _parked_verdict(consumer.parked, format_consumer_options(consumer.name, consumer.inbox))
+
     for consumer in facts.consumers:
         if consumer.is_discarded:
             summary = gettext("Discarded by an operator. {consumer} will not apply it.", consumer=consumer.name)
@@ -140,7 +156,8 @@ def _find_problems(facts: TraceFacts) -> Iterator[Verdict]:
 
 
 def _parked_verdict(parked: ParkedRow, selection: str) -> Verdict:
-    consumer, state = parked.consumer, _describe_parked(parked)
+    consumer = parked.consumer
+    state = _describe_parked(parked)
     match parked.state:
         case "DEAD":
             summary = gettext("Dead letter in {consumer}: {error}", consumer=consumer, error=parked.error)
@@ -165,11 +182,14 @@ def _describe_parked(parked: ParkedRow) -> str:
         return gettext("behind a dead letter")
     if parked.state == "RETRY":
         return gettext("attempt {number} is due at {time:%F %T} UTC", number=parked.attempts + 1, time=parked.due_at)
+
     return gettext("behind a failed event") if parked.state == "HELD" else gettext("waiting for a worker")
 
 
 def _unpublished_verdict(delivery: DeliveryState) -> Verdict:
-    destination, event_id, error = delivery.destination.name, delivery.event.event_id, delivery.error
+    destination = delivery.destination.name
+    event_id = delivery.event.event_id
+    error = delivery.error
     match delivery.state:
         case "ORPHAN":
             summary = gettext("Not queued for {to} and has no receipt, so no relay will publish it.", to=destination)
@@ -226,9 +246,12 @@ def _outbox_steps(outbox: OutboxRecord) -> list[Step]:
             description = gettext("no response from {to} (relay {relay})", to=destination, relay=attempt.relay)
         else:
             description = gettext("rejected by {to} (relay {relay})", to=destination, relay=attempt.relay)
+
         history.append(Step(attempt.attempted_at, outbox.name, description, attempt.error, "bad"))
+
     for repair in outbox.repairs:
-        destination, user = destination_names.get(repair.destination_no), repair.acted_by
+        destination = destination_names.get(repair.destination_no)
+        user = repair.acted_by
         description = {
             "replay": gettext("replayed for {to} by {user}", to=destination, user=user),
             "retry": gettext("replayed for {to} by {user}", to=destination, user=user),
@@ -240,6 +263,7 @@ def _outbox_steps(outbox: OutboxRecord) -> list[Step]:
         }[repair.action]
         detail = f"{repair.reason} (was: {repair.error})"
         history.append(Step(repair.acted_at, outbox.name, description, detail, "operator"))
+
     added = gettext("{type} added and committed, row {row}", type=event.event_type, row=event.id)
     current_steps = [_delivery_step(delivery, outbox.name) for delivery in outbox.deliveries]
     return [Step(event.recorded_at, outbox.name, added), *_sort_by_time(history), *current_steps]
@@ -250,11 +274,14 @@ def _delivery_step(delivery: DeliveryState, outbox_name: str) -> Step:
         position = _format_position(delivery)
         description = gettext("published to {position} (relay {relay})", position=position, relay=delivery.relay)
         return Step(delivery.at, outbox_name, description)
-    state, destination = STATE_NAMES.get(delivery.state, delivery.state), delivery.destination.name
+
+    state = STATE_NAMES.get(delivery.state, delivery.state)
+    destination = delivery.destination.name
     if delivery.due_at:
         description = gettext("{state} for {to}, due {time:%F %T}", state=state, to=destination, time=delivery.due_at)
     else:
         description = gettext("{state} for {to}", state=state, to=destination)
+
     since = delivery.at if delivery.state in ("DEAD", "HELD", "CANCELED") else None
     outcome: StepOutcome = "bad" if delivery.state in ("DEAD", "ORPHAN") else "open"
     return Step(since, outbox_name, description, delivery.error or "", outcome)
@@ -278,10 +305,12 @@ def _consumer_steps(consumer: ConsumerRecord, *, is_erased: bool) -> Iterator[St
         )
         outcome: StepOutcome = "bad" if effect.error else "good" if effect.state == "done" else "open"
         yield Step(effect.started_at, consumer.name, description, effect.error or "", outcome)
+
     for row in consumer.actions:
         description = gettext("{action} by {user}", action=row.action, user=row.acted_by)
         detail = f"{row.reason} (was: {row.error})" if row.error else row.reason
         yield Step(row.acted_at, consumer.name, description, row.new_event_id or detail, "operator")
+
     if parked := consumer.parked:
         yield Step(parked.parked_at, consumer.name, gettext("received"), outcome="open")
         description = gettext("{state}: {detail}", state=STATE_NAMES[parked.state], detail=_describe_parked(parked))

@@ -21,13 +21,16 @@ _ESSENTIAL_PARTS: Final = ("relays", "partitions", "backlog", "holds", "dead let
 def diagnose_database_error(error: Exception | str) -> Finding:
     """Return the finding for a database that could not be read at all."""
     if isinstance(error, AccessDeniedError):
-        cause, title = "access-denied", gettext("The database denied access")
+        cause = "access-denied"
+        title = gettext("The database denied access")
         advice = gettext("Correct the password or the privileges. Relays that use the same user are also affected.")
     else:
-        cause, title = "database-unavailable", gettext("The outbox cannot be read")
+        cause = "database-unavailable"
+        title = gettext("The outbox cannot be read")
         advice = gettext("Restore the database service, or correct the URL. The relays will resume automatically.")
         if isinstance(error, StatementRejectedError):
             advice = gettext("The database rejected a statement. Fix the problem named in its error message.")
+
     return Finding(cause, "critical", title, advice, ["pillarbox config show"], [str(error)])
 
 
@@ -35,10 +38,12 @@ def check_revisions(facts: Facts) -> Iterator[Finding]:
     """Report the tables that this release's relays and consumers refuse until they are migrated."""
     if not facts.outdated_tables:
         return
+
     commands = []
     for tables in facts.outdated_tables:
         option = "" if tables.database == facts.database else f" --database {shlex.quote(tables.database)}"
         commands.append(tables.command + option)
+
     yield Finding(
         "tables-outdated",
         "critical",
@@ -56,11 +61,14 @@ def check_read_errors(facts: Facts) -> Iterator[Finding]:
     """Report that some facts could not be read, so the other findings may be incomplete."""
     if not facts.read_errors:
         return
+
     errors = [*dict.fromkeys(f"[{error.code}] {error.message}" for error in facts.read_errors.values())]
-    advice, command = gettext("There may be problems that are not shown here."), "pillarbox doctor"
+    advice = gettext("There may be problems that are not shown here.")
+    command = "pillarbox doctor"
     if any(isinstance(error, TablesMissingError | SchemaMismatchError) for error in facts.read_errors.values()):
         advice = gettext("There may be problems that are not shown here. The tables are older than this release.")
         command = "pillarbox init"
+
     title = gettext("Could not read: {parts}", parts=", ".join(facts.read_errors))
     severity: Severity = "critical" if facts.has_failed_inbox or _has_failed_outbox(facts) else "warning"
     yield Finding("partial-view", severity, title, advice, [command], errors[:3])
@@ -88,6 +96,7 @@ def check_locks(facts: Facts) -> Iterator[Finding]:
                 " Or terminate the session in an SQL client, which rolls back its transaction."
             )
             evidence = f"its last statement: {lock.statement or 'not shown by this server'}"
+
         yield Finding(
             "lock",
             "critical",
@@ -133,6 +142,7 @@ def check_rewind(facts: Facts) -> Iterator[Finding]:
     incidents = facts.open_incidents("database-rewound")
     if not incidents:
         return
+
     # `first_id` to `last_id` are the row IDs of the lost events. If that range is empty, only receipts (the records
     # that events were published) were lost.
     losses = [incident for incident in incidents if incident.first_id <= incident.last_id]
@@ -150,6 +160,7 @@ def check_rewind(facts: Facts) -> Iterator[Finding]:
             "Some events are published again, and inboxes drop the duplicates."
             " Check that nothing else was lost, then close this finding."
         )
+
     yield Finding(
         "database-rewound",
         "critical" if losses else "warning",

@@ -45,11 +45,13 @@ def check_destinations(facts: Facts) -> Iterator[Finding]:
                 " `pillarbox redirect WRONG RIGHT --reason TEXT`. Otherwise: {fix}",
                 fix=advice,
             )
+
         evidence = [error]
         if cause == "unroutable":  # Each routing key has its own error. The runbook is that of a missing destination.
             unroutable = (group for group in facts.failures if (group.destination, group.cause) == (name, cause))
             evidence = [*dict.fromkeys([error, *(group.error for group in unroutable)])][:MAX_FINDINGS_PER_CAUSE]
             cause = "destination-missing"
+
         yield Finding(
             cause,
             "critical",
@@ -79,6 +81,7 @@ def find_intended(name: str, known: Collection[str]) -> str | None:
 
     if name in known:  # The destination has worked before, or a consumer reads it.
         return None
+
     digits = [*filter(str.isdigit, name)]
     candidates = [other for other in known if [*filter(str.isdigit, other)] == digits]
     differences, closest = min(((count_differences(other), other) for other in candidates), default=(0, None))
@@ -101,6 +104,7 @@ def _describe_outage(name: str, cause: str) -> tuple[str, str]:
         case "too-few-replicas":
             title = gettext("Destination {name!r} has too few replicas", name=name)
             return title, gettext("Restart the brokers that are down.")
+
     title = gettext("Destination {name!r} rejects its events", name=name)
     return title, gettext("Fix the problem that the broker reports.")
 
@@ -116,6 +120,7 @@ def check_dead_letters(facts: Facts) -> Iterator[Finding]:
             count_text = ngettext("About {n:,} dead letter", "About {n:,} dead letters", count)
         else:
             count_text = ngettext("{n:,} dead letter", "{n:,} dead letters", count)
+
         if group.event_id is None:
             title = gettext("{dead_letters} without an event", dead_letters=count_text)
             advice = gettext("The events were deleted manually. Discard the remaining rows.")
@@ -133,6 +138,7 @@ def check_dead_letters(facts: Facts) -> Iterator[Finding]:
                 join(["pillarbox", "failures", "show", group.event_id]),
                 f"pillarbox failures replay {selection} --reason TEXT",
             ]
+
         yield Finding(
             "dead-letters",
             "warning",
@@ -145,6 +151,7 @@ def check_dead_letters(facts: Facts) -> Iterator[Finding]:
             keys=group.keys,
             subject=group.destination,
         )
+
     if remaining := groups[MAX_FINDINGS_PER_CAUSE:]:
         yield Finding(
             "dead-letters",
@@ -160,6 +167,7 @@ def check_held_keys(facts: Facts) -> Iterator[Finding]:
     """Report events that are held behind a dead letter with the same key. Only an operator can release them."""
     if facts.backlog is None or not facts.count("HELD"):
         return
+
     waiting_counts = {backlog.name: backlog.waiting for backlog in facts.backlog.destinations}
     holds = [hold for hold in facts.holds if hold.mode == "dead" and hold.destination in waiting_counts]
     for hold in holds[:MAX_FINDINGS_PER_CAUSE]:
@@ -178,6 +186,7 @@ def check_held_keys(facts: Facts) -> Iterator[Finding]:
                 hold.keys,
                 destination=hold.destination,
             )
+
         yield Finding(
             "held-keys",
             "critical",

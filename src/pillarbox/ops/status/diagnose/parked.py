@@ -42,13 +42,17 @@ def _check_limits(parked: ParkedFacts, facts: Facts) -> Iterator[Finding]:
     report = min(beats, key=lambda beat: beat.age).report if beats else None
     if report is None or not (report.max_parked and report.max_parked_bytes):
         return
-    events, size = parked.count(), sum(group.size for group in parked.groups)
+
+    events = parked.count()
+    size = sum(group.size for group in parked.groups)
     if (share := max(events / report.max_parked, size / report.max_parked_bytes)) < 0.5:
         return
+
     if share >= 1:
         title = gettext("Consumer {name!r} has stopped fetching: too many unfinished events", name=parked.consumer)
     else:
         title = gettext("Consumer {name!r} has used half of its limit of unfinished events", name=parked.consumer)
+
     advice = gettext("Fix the handler, then replay or discard the failed events.")
     yield Finding(
         "consumer-parked-limit",
@@ -69,6 +73,7 @@ def _report_failing(parked: ParkedFacts, facts: Facts) -> Finding:
         advice = _RESOLVE_EFFECT
     elif parked.causes.get("DEAD") == "partial-commit":
         advice = _UNDO_PARTIAL_COMMIT
+
     return Finding(
         "consumer-failing",
         "critical",
@@ -85,11 +90,13 @@ def _report_failing(parked: ParkedFacts, facts: Facts) -> Finding:
 def _check_retries(parked: ParkedFacts, facts: Facts) -> Iterator[Finding]:
     if not (groups := parked.select("RETRY")):
         return
+
     seconds = max(group.age for group in groups)
     has_only_failed = any(consumer.has_only_failed for consumer in facts.consumers if consumer.name == parked.consumer)
     may_be_transient = not (has_only_failed or parked.unknown_types)  # A missing handler needs a deployment.
     if seconds <= GRACE_SECONDS and may_be_transient:
         return
+
     title = ngettext(
         "Consumer {name!r} is retrying {n:,} event",
         "Consumer {name!r} is retrying {n:,} events",
@@ -101,6 +108,7 @@ def _check_retries(parked: ParkedFacts, facts: Facts) -> Iterator[Finding]:
     if held := [group for group in parked.select("HELD") if group.hold == "backoff"]:
         count = sum(group.events for group in held)
         title = ngettext("{title}, and {n:,} more is held", "{title}, and {n:,} more are held", count, title=title)
+
     yield _build_finding("consumer-retries", severity, title, advice, "RETRY", groups + held, parked, facts)
 
 
@@ -109,6 +117,7 @@ def _check_dead_letters(parked: ParkedFacts, facts: Facts) -> Iterator[Finding]:
         title = gettext("Events of consumer {name!r} are held behind dead letters", name=parked.consumer)
         advice = gettext("Fix the handler and replay the dead letters, which preserves the order. Or discard them.")
         yield _build_finding("consumer-held-keys", "critical", title, advice, "DEAD", held, parked, facts)
+
     if dead := parked.select("DEAD"):
         title = ngettext(
             "Consumer {name!r} has {n:,} dead letter",
@@ -135,6 +144,7 @@ def _build_finding(
         advice = _RESOLVE_EFFECT
     elif parked.causes.get(state) == "partial-commit":
         advice = _UNDO_PARTIAL_COMMIT
+
     return Finding(
         cause,
         severity,

@@ -52,6 +52,7 @@ def check_reported_errors(facts: Facts) -> Iterator[Finding]:
     """
     if facts.mode == "debezium":  # A relay that still runs is idle, so its errors delay no event.
         return
+
     relays_by_cause: dict[str, list[RelayFacts]] = defaultdict(list)
     # `facts.relays[0]` is the most recently active relay. The state "refused" means that the database denied access.
     for relay in facts.active_relays() or [relay for relay in facts.relays[:1] if relay.state == "refused"]:
@@ -63,6 +64,7 @@ def check_reported_errors(facts: Facts) -> Iterator[Finding]:
             relays_by_cause["broker-unavailable"].append(relay)
         elif relay.state != "working" and not facts.locks:
             relays_by_cause["relay-stalled"].append(relay)
+
     for cause, relays in relays_by_cause.items():
         evidence = [f"relay {relay.relay_id}: {relay.reason}" for relay in relays[:3]]
         since = min(relay.state_since for relay in relays)
@@ -70,7 +72,9 @@ def check_reported_errors(facts: Facts) -> Iterator[Finding]:
         title, advice, commands = *_TITLE_AND_ADVICE[cause], [command]
         # Switching the broker would stop the relays that work, so do not suggest that command.
         if cause == "wrong-broker" and any(relay.state == "working" for relay in facts.active_relays()):
-            advice, commands = gettext("Stop this relay, or correct its broker URL. The other relays publish."), []
+            advice = gettext("Stop this relay, or correct its broker URL. The other relays publish.")
+            commands = []
+
         finding = Finding(cause, "critical", title, advice, commands, evidence, since)
         yield _with_backlog_size(finding, facts)
 
@@ -106,9 +110,12 @@ def check_missing_relays(facts: Facts) -> Iterator[Finding]:
     # Database locks are reported as a separate finding. If Debezium publishes, no relay is expected.
     if facts.read_errors.keys() & {"relays", "partitions"} or facts.locks or facts.mode == "debezium":
         return
-    active, last_run = facts.active_relays(), facts.scheduled_run
+
+    active = facts.active_relays()
+    last_run = facts.scheduled_run
     if not active and (facts.is_between_runs() or facts.only_consumes()):
         return
+
     unresponsive = [relay for relay in active if is_unresponsive(relay, facts)]
     late_partitions = [
         partition for partition in facts.partitions if facts.age(partition.oldest) > UNRESPONSIVE_SECONDS
@@ -128,8 +135,10 @@ def check_missing_relays(facts: Facts) -> Iterator[Finding]:
             f"the lease of relay {relay.relay_id} expired at {relay.alive_until:%F %T} UTC" for relay in last_owner
         ]
         if last_run and not active:
-            seconds, interval = facts.age(last_run.ended_at), last_run.interval
+            seconds = facts.age(last_run.ended_at)
+            interval = last_run.interval
             evidence.append(f"a run is scheduled every {age(interval)}, but the last one ended {age(seconds)} ago")
+
         finding = Finding(
             "no-relay",
             "critical" if last_run or late_partitions or facts.count("READY", "RETRY") else "warning",
@@ -144,6 +153,7 @@ def check_missing_relays(facts: Facts) -> Iterator[Finding]:
         )
         yield _with_backlog_size(finding, facts)
         return
+
     unowned = [
         partition.number
         for partition in late_partitions
@@ -151,6 +161,7 @@ def check_missing_relays(facts: Facts) -> Iterator[Finding]:
     ]
     if unowned and all(facts.age(relay.started_at) > UNRESPONSIVE_SECONDS for relay in active):
         evidence.append(f"partitions {format_ranges(unowned)} are free, but no relay claims them")
+
     if evidence:
         title = gettext("A relay has stalled, and its partitions are waiting")
         advice = gettext("The other relays take over when its lease expires. Check that they do.")
@@ -191,6 +202,7 @@ def check_crash_loop(facts: Facts) -> Iterator[Finding]:
     ]
     if not looping:
         return
+
     looping.sort(key=lambda partition: -partition.crashes)
     yield Finding(
         "crash-loop",
@@ -213,6 +225,7 @@ def check_backlog(facts: Facts) -> Iterator[Finding]:
     since = min((partition.oldest for partition in facts.partitions if partition.oldest), default=None)
     if facts.age(since) <= LATE_SECONDS or facts.is_between_runs():
         return
+
     relays = facts.active_relays()
     recent_stats = [stats for stats in facts.stats if facts.age(stats.at) <= 120]
     window_seconds = max(1.0, facts.age(recent_stats[0].at)) if recent_stats else 1.0
@@ -232,8 +245,10 @@ def check_backlog(facts: Facts) -> Iterator[Finding]:
         title = gettext("Events are added faster than they are published")
         finding = Finding("backlog", "warning", title, advice, ["pillarbox relay"])
     else:
-        title, advice = gettext("The relays are behind"), gettext("Check that the backlog is shrinking.")
+        title = gettext("The relays are behind")
+        advice = gettext("Check that the backlog is shrinking.")
         finding = Finding("backlog", "notice", title, advice, ["pillarbox status --watch 2"])
+
     evidence = [
         f"about {facts.write_rate:,.0f} events per second are added, and {publish_rate:,.0f} published by"
         f" {counted(len(relays), 'relay')}"

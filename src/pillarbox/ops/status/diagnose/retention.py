@@ -26,6 +26,7 @@ def check_table_growth(facts: Facts) -> Iterator[Finding]:
             title = gettext("Published events are not being pruned")
             advice = gettext("Let the relays prune (`retention.by_relay`), or run this command on a schedule.")
             yield Finding("table-growth", "warning", title, advice, ["pillarbox prune"], [evidence])
+
     for name, consumers in facts.unpruned_inboxes.items():
         yield Finding(
             "table-growth",

@@ -47,6 +47,7 @@ class Command(BaseCommand):
                 self.stderr.write("  in Django: manage.py migrate")
             if system_exit.code and self._is_command_line:
                 raise
+
             if system_exit.code:
                 raise CommandError(
                     f"pillarbox ended with exit code {system_exit.code}.", returncode=int(system_exit.code)
@@ -61,6 +62,7 @@ def _translate_arguments(arguments: Sequence[str]) -> Iterator[str]:
         if option not in ("--database", "--settings", "--pythonpath"):
             yield argument
             continue
+
         value = value or next(remaining, "")
         if option == "--database":
             if value not in connections and ":" not in value:
@@ -69,4 +71,5 @@ def _translate_arguments(arguments: Sequence[str]) -> Iterator[str]:
                 raise CommandError(
                     f"[PB-001] There is no database {alias!r}. Fix: Use one of {', '.join(connections)}."
                 )
+
             yield f"{option}={value}"
