@@ -71,13 +71,17 @@ def cancel_scheduled(executor: Executor, dialect_name: str, event_id: UUID | str
         f"SELECT partition_no, key_hash, id, destination_no FROM pillarbox_parked WHERE {_IS_CANCELABLE} AND id = ?",
         (row_id,),
     )
-    keys = sorted(map(tuple, keys))
+    keys = sorted(tuple(key) for key in keys)
+    if len(keys) != count_destinations(more_destinations):
+        return CancelResult.TOO_LATE
+
     # The first update only locks the rows, and shows whether a relay has moved one of them since the query. SELECT FOR
     # UPDATE would not do that on SQLite.
     dialect = dialect_of(dialect_name)
     lock = f"{dialect.no_snapshot_check}UPDATE pillarbox_parked SET error_at = {dialect.now} {_WHERE_ROW}"
-    if len(keys) != count_destinations(more_destinations) or not all(executor.execute_count(lock, key) for key in keys):
-        return CancelResult.TOO_LATE
+    for key in keys:
+        if not executor.execute_count(lock, key):
+            return CancelResult.TOO_LATE
 
     for key in keys:
         executor.execute_count(f"UPDATE pillarbox_parked SET state = 'CANCELED', due_at = NULL {_WHERE_ROW}", key)

@@ -41,7 +41,10 @@ class TableInfo(NamedTuple):
 
     def check_text(self, rows: Sequence[Row]) -> None:
         """Raise InvalidEventError (PB-010) if the rows contain text that the connection cannot represent."""
-        for row in rows if self.is_utf8mb3 else ():
+        if not self.is_utf8mb3:
+            return
+
+        for row in rows:
             for value in (*row.message, row.more_destinations):
                 if isinstance(value, str) and value and max(value) > "\uffff":
                     raise _charset_error(repr(value[:40]))
@@ -58,6 +61,7 @@ def inspect_tables(connection: Connection, naming: Naming) -> TableInfo:
     check_schema(connection, naming=naming)
     naming = naming.with_schema(connection.dialect)
     check_id_allocation(connection, naming)
+
     sql = naming("SELECT partitions, hash_name, mode FROM pillarbox_meta WHERE singleton = 1")
     meta = connection.execute(text(sql)).one()
     if meta.hash_name != HASH_NAME or meta.mode not in modes.KNOWN:
@@ -116,4 +120,6 @@ def translate_insert_error(error: BaseException, connection: Connection) -> Pill
             "If they were dropped, run `pillarbox init`.",
         )
 
-    return None if classify_error(error) is ErrorKind.UNKNOWN else translate_error(error, connection.engine.url)
+    if classify_error(error) is ErrorKind.UNKNOWN:
+        return None
+    return translate_error(error, connection.engine.url)
