@@ -34,7 +34,8 @@ def find_problem(message: Message) -> str | None:
 
     if message.headers is not None:
         try:
-            if reserved := _FORBIDDEN_HEADERS.intersection(_decode_headers(message.headers)):
+            reserved = _FORBIDDEN_HEADERS.intersection(_decode_headers(message.headers))
+            if reserved:
                 return f"headers contains the reserved name {min(reserved)!r}"
         except msgspec.DecodeError as error:
             return f"headers is not a JSON object of strings: {error}"
@@ -54,7 +55,8 @@ def begin_valid(
     failures: dict[int, Outcome] = {}
     blocked: dict[tuple[str, str | None], Outcome] = {}
     for index, message in enumerate(messages):
-        key = (message.destination, message.key) if message.key is not None and index not in unordered else None
+        is_ordered = message.key is not None and index not in unordered
+        key = (message.destination, message.key) if is_ordered else None
         if key in blocked:
             failures[index] = blocked[key]
         elif problem := find_problem(message):
@@ -64,13 +66,20 @@ def begin_valid(
 
     valid = [index for index in range(len(messages)) if index not in failures]
     still_unordered = [position for position, index in enumerate(valid) if index in unordered]
-    wait_for_valid = begin([messages[index] for index in valid], still_unordered) if valid else lambda timeout: []
+    wait_for_valid: InFlightBatch = _wait_for_nothing
+    if valid:
+        wait_for_valid = begin([messages[index] for index in valid], still_unordered)
 
     def wait_for_all(timeout: float) -> list[Outcome] | None:
-        if (published := wait_for_valid(timeout)) is None:
+        published = wait_for_valid(timeout)
+        if published is None:
             return None
 
         outcomes = failures | dict(zip(valid, published, strict=True))
         return [outcomes[index] for index in range(len(messages))]
 
     return wait_for_all
+
+
+def _wait_for_nothing(timeout: float) -> list[Outcome]:
+    return []

@@ -37,7 +37,10 @@ class Pacing:
     settings: RelaySettings
 
     def __post_init__(self) -> None:
-        self._started_at = self._worked_at = self._woken_at = self._claimed_at = -inf
+        self._started_at = -inf
+        self._worked_at = -inf
+        self._woken_at = -inf
+        self._claimed_at = -inf
         self._expects_commit = False
 
     def record_start(self, now: float) -> None:
@@ -49,6 +52,7 @@ class Pacing:
 
     def record_wakeup(self, now: float, *, before_commit: bool = False) -> None:
         """Record a wake-up. ``before_commit`` means that the new event may still be uncommitted. Thread-safe."""
+        # One statement, because the main thread reads these two together.
         self._woken_at, self._expects_commit = now, before_commit
 
     def record_claim(self, now: float) -> None:
@@ -75,4 +79,5 @@ class Pacing:
         if self._expects_commit and self._woken_at > self._worked_at:
             shortest = min(MIN_PAUSE, _MIN_PAUSE_BEFORE_COMMIT * relay_count**2)
             pause *= _PAUSE_FRACTION_BEFORE_COMMIT
+
         return min(max(shortest, pause), self.settings.poll_max)

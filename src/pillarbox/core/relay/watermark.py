@@ -60,8 +60,11 @@ class WatermarkTracker:
     def propose(self, candidates: Mapping[int, int], now: float) -> None:
         """Start tracking these row IDs, keyed by partition. Do nothing if earlier candidates are still waiting."""
         if not self._candidates and candidates:
-            self._candidates, self._blocking_transactions = dict(candidates), None
-            self._proposed_at = self._listed_at = self._warned_at = now
+            self._candidates = dict(candidates)
+            self._blocking_transactions = None
+            self._proposed_at = now
+            self._listed_at = now
+            self._warned_at = now
 
     def reset(self) -> None:
         self._candidates = {}
@@ -72,7 +75,9 @@ class WatermarkTracker:
             return {}
         if not self._transactions_have_ended(now):
             return {}
-        candidates, self._candidates = self._candidates, {}
+
+        candidates = self._candidates
+        self._candidates = {}
         return candidates
 
     def _transactions_have_ended(self, now: float) -> bool:
@@ -85,8 +90,8 @@ class WatermarkTracker:
         self._listed_at = now
         if self._blocking_transactions is not None:
             transactions &= self._blocking_transactions
-
         self._blocking_transactions = transactions
+
         if transactions and now - self._warned_at >= self._late_commit:
             self._warned_at = now
             log.warning(

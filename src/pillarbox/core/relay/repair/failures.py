@@ -109,14 +109,19 @@ class FailureRow(NamedTuple):
 
 
 def normalize_name(name: str) -> str:
-    """The outbox stores IDs in lowercase. A consumer also receives other producers' IDs, which are case-sensitive."""
+    """Return a name in the form in which the outbox stores IDs, which is lowercase.
+
+    This is not for a consumer, which also receives other producers' IDs. Those are case-sensitive.
+    """
     return name.strip().lower()
 
 
 def parse_row_name(name: str) -> int | None:
     """Return the row ID in a name of the form `row:<row ID>`, or None for any other name."""
     digits = name.removeprefix(_ROW_PREFIX)
-    return int(digits) if name.startswith(_ROW_PREFIX) and digits.isdecimal() else None
+    if name.startswith(_ROW_PREFIX) and digits.isdecimal():
+        return int(digits)
+    return None
 
 
 def iter_failed_rows(
@@ -135,6 +140,7 @@ def iter_failed_rows(
         for state in selection.states:
             yield from _iter_filtered(connection, selection, state, include_deleted)
         return
+
     for names in chunked(selection, PAGE_SIZE):
         yield from _read_by_names(connection, names, _HAS_FAILED)
 
@@ -170,15 +176,23 @@ def count_possibly_delivered(connection: Connection, rows: Sequence[FailureRow])
     attempts = select(attempt.id, attempt.destination_no).where(attempt.id.in_(row_ids), attempt.outcome == "unknown")
     replays = with_index(replays, outbox_repair, "pillarbox_repair_event")
     attempts = with_index(attempts, outbox_attempt)
-    unconfirmed_earlier = {tuple(key) for query in (replays, attempts.distinct()) for key in connection.execute(query)}
+
+    unconfirmed_earlier: set[tuple[int, int]] = set()
+    for query in (replays, attempts.distinct()):
+        unconfirmed_earlier.update((row_id, destination_no) for row_id, destination_no in connection.execute(query))
+
     return sum(row.cause in _POSSIBLY_DELIVERED or (row.id, row.destination_no) in unconfirmed_earlier for row in rows)
 
 
 def _read_by_names(connection: Connection, names: Sequence[str], condition: ColumnElement[bool]) -> list[FailureRow]:
     # MySQL rejects a comparison with non-ASCII text.
     names = [normalize_name(name) for name in names if name.isascii()]
-    row_ids = {*connection.scalars(select(_event.id).where(_event.event_id.in_(names)))}
-    row_ids |= {row_id for row_id in map(parse_row_name, names) if row_id is not None}
+    row_ids = set(connection.scalars(select(_event.id).where(_event.event_id.in_(names))))
+    for name in names:
+        row_id = parse_row_name(name)
+        if row_id is not None:
+            row_ids.add(row_id)
+
     return _read_rows(connection, condition, in_list(_parked.id, row_ids))
 
 
@@ -188,12 +202,12 @@ def _read_rows(connection: Connection, *conditions: ColumnElement[bool]) -> list
     return sorted(map(FailureRow._make, rows), key=lambda row: (row.id, row.destination_no))
 
 
-def _iter_filtered(
-    connection: Connection, criteria: FailureFilter, state: str, include_deleted: bool
-) -> Iterator[FailureRow]:
-    conditions: list[ColumnElement[bool]] = [] if include_deleted else [_event.event_id.is_not(None)]
+def _build_conditions(criteria: FailureFilter, include_deleted: bool) -> list[ColumnElement[bool]]:
+    conditions: list[ColumnElement[bool]] = []
     if criteria.without_event:
-        conditions = [_event.event_id.is_(None)]
+        conditions.append(_event.event_id.is_(None))
+    elif not include_deleted:
+        conditions.append(_event.event_id.is_not(None))
 
     if criteria.key is not None:
         # Compare the hash first, to read fewer events. An unordered event's key_hash is not derived from its key, so
@@ -208,17 +222,29 @@ def _iter_filtered(
     if criteria.error is not None:
         conditions.append(_parked.error.contains(criteria.error, autoescape=True))
 
+    return conditions
+
+
+def _iter_filtered(
+    connection: Connection, criteria: FailureFilter, state: str, include_deleted: bool
+) -> Iterator[FailureRow]:
+    conditions = _build_conditions(criteria, include_deleted)
+    in_state = _parked.state == state
+
     after = 0
     scan_size = PAGE_SIZE
-    in_state = _parked.state == state
     while True:
         next_ids = with_index(select(_parked.id), outbox_parked, _INDEX).where(in_state, _parked.id > after)
-        last_id = connection.scalar(select(func.max(next_ids.order_by(_parked.id).limit(scan_size).subquery().c.id)))
+        scanned = next_ids.order_by(_parked.id).limit(scan_size).subquery()
+        last_id = connection.scalar(select(func.max(scanned.c.id)))
         if last_id is None:
             return
 
         rows = _read_rows(connection, in_state, _HAS_FAILED, _parked.id > after, _parked.id <= last_id, *conditions)
-        yield from (row for row in rows if criteria.destination in (None, row.destination.name))
+        for row in rows:
+            if criteria.destination in (None, row.destination.name):
+                yield row
+
         after = last_id
         scan_size = PAGE_SIZE if len(rows) >= PAGE_SIZE else min(2 * scan_size, _MAX_ROWS_SCANNED)
 
@@ -226,4 +252,6 @@ def _iter_filtered(
 def _may_match_destination(name: str) -> ColumnElement[bool]:
     """Return a condition that may match too many rows, because it searches JSON text. The caller checks each row."""
     in_json = _event.more_destinations.contains(json.dumps(name, ensure_ascii=False), autoescape=True)
-    return or_(and_(_parked.destination_no == 0, _event.destination == name), and_(_parked.destination_no > 0, in_json))
+    is_first = and_(_parked.destination_no == 0, _event.destination == name)
+    may_be_other = and_(_parked.destination_no > 0, in_json)
+    return or_(is_first, may_be_other)

@@ -41,7 +41,8 @@ def lock(connection: Connection, keys: Iterable[OrderingKey]) -> Heads:
                 .order_by(*_PRIMARY_KEY)
                 .with_for_update()
             )
-            heads |= {OrderingKey(*row[:3]): row.head_id for row in rows}
+            for row in rows:
+                heads[OrderingKey(row.partition_no, row.key_hash, row.destination_hash)] = row.head_id
 
     return {key: head_id for key, head_id in heads.items() if key in wanted}
 
@@ -64,7 +65,12 @@ def release(connection: Connection, keys: Iterable[OrderingKey]) -> int:
 
 def release_by_head(connection: Connection, heads: Heads, deliveries: Iterable[tuple[OrderingKey, int]]) -> int:
     """Release the locked holds whose head is one of `deliveries`, given as pairs of key and row ID."""
-    blocked = [hold for key, row_id in deliveries for hold in _possible_holds(key) if heads.get(hold) == row_id]
+    blocked = []
+    for key, row_id in deliveries:
+        for hold in _possible_holds(key):
+            if heads.get(hold) == row_id:
+                blocked.append(hold)
+
     return release(connection, blocked)
 
 

@@ -56,10 +56,10 @@ class Redirect:
     def count(self, transactions: Transactions) -> int:
         """Return the number of deliveries that `run` would redirect."""
         partition_nos, highest_id = transactions.read(_read_scope)
-        return sum(
-            transactions.read(lambda conn, no=no: sum(1 for _ in self._iter_rows(conn, no, highest_id)))  # type: ignore[misc]
-            for no in partition_nos
-        )
+        total = 0
+        for partition_no in partition_nos:
+            total += transactions.read(partial(self._count_rows, partition_no=partition_no, highest_id=highest_id))
+        return total
 
     def run(self, transactions: Transactions) -> int:
         """Redirect the deliveries that exist now, and return their number. It is safe to interrupt and to repeat this.
@@ -69,6 +69,7 @@ class Redirect:
         """
         partition_nos, highest_id = transactions.read(_read_scope)
         action = Action("redirect", f"{self.old} → {self.new}", self.by, self.reason)
+
         total = 0
         for partition_no in partition_nos:
             read_batch = partial(self._read_batch, partition_no=partition_no, highest_id=highest_id)
@@ -78,9 +79,13 @@ class Redirect:
 
         return total
 
+    def _count_rows(self, connection: Connection, partition_no: int, highest_id: int) -> int:
+        return sum(1 for _ in self._iter_rows(connection, partition_no, highest_id))
+
     def _read_batch(self, connection: Connection, partition_no: int, highest_id: int) -> list[Any]:
         """Return one row more than fits into a batch, which shows whether the batch is the last one."""
-        return [*self._iter_rows(connection, partition_no, highest_id, BATCH_SIZE + 1)][: BATCH_SIZE + 1]
+        rows = list(self._iter_rows(connection, partition_no, highest_id, enough=BATCH_SIZE + 1))
+        return rows[: BATCH_SIZE + 1]
 
     def _iter_rows(
         self, connection: Connection, partition_no: int, highest_id: int, enough: int | None = None
@@ -92,6 +97,7 @@ class Redirect:
             outbox_parked: parked_columns.where(outbox_parked.c.state.in_((*WAITING_STATES, "DEAD"))),
             outbox_ready: select(literal("PENDING").label("state"), null().label("cause"), literal("").label("error")),
         }
+
         matches = 0
         for table, columns in queries.items():
             query = (
@@ -103,18 +109,19 @@ class Redirect:
                 .where(or_((table.c.destination_no == 0) & (_event.destination == self.old), in_json))
                 .order_by(*table.primary_key)
             )
+
             offset = 0
             page_size = 10 * BATCH_SIZE if enough is None else enough
             while enough is None or matches < enough:
                 page = connection.execute(query.offset(offset).limit(page_size)).all()
                 for row in page:
-                    if destination_of(row.destination_no, row.destination, None, row.more_destinations)[0] == self.old:
+                    destination = destination_of(row.destination_no, row.destination, None, row.more_destinations)
+                    if destination.name == self.old:
                         matches += 1
                         yield row
 
                 if len(page) < page_size:
                     break
-
                 offset += page_size
 
     def _redirect_batch(
@@ -126,28 +133,38 @@ class Redirect:
     ) -> int:
         revoke_leases(connection, [partition_no])
         remaining = read(connection)
-        if not (rows := remaining[:BATCH_SIZE]):
+        rows = remaining[:BATCH_SIZE]
+        if not rows:
             return 0
 
         failed = [row for row in rows if row.state not in ("SCHEDULED", "PENDING")]
-        if len(remaining) == len(rows):
+        is_last_batch = len(remaining) == len(rows)
+        if is_last_batch:
             _release_holds(connection, partition_no, self.old)
         if failed:
             _add_released_hold(connection, partition_no, self.new, min(row.id for row in failed))
 
+        new_hash = hash_of(self.new)
+        scheduled = [row for row in rows if row.state == "SCHEDULED"]
+        update_parked(connection, scheduled, destination_hash=new_hash)
+
         # A row that an operator has discarded in the meantime must stay discarded.
         is_unsent = outbox_parked.c.state != "DISCARDED"
-        new_hash = hash_of(self.new)
-        update_parked(connection, [row for row in rows if row.state == "SCHEDULED"], destination_hash=new_hash)
         held = {"state": "HELD", "due_at": None, "attempts": 0, "cause": None, "error": f"redirected from {self.old}"}
         update_parked(connection, failed, where=is_unsent, destination_hash=new_hash, **held)
         _rename_destination(connection, rows, self.new)
+
         history = [
-            {"id": row.id, "destination_no": row.destination_no, "attempts": row.attempts}
-            | {"cause": row.cause, "error": row.error or f"waiting for {self.old}"}
+            {
+                "id": row.id,
+                "destination_no": row.destination_no,
+                "attempts": row.attempts,
+                "cause": row.cause,
+                "error": row.error or f"waiting for {self.old}",
+            }
             for row in rows
         ]
-        write_audit_records(connection, history, "redirect", self.by, self.reason)
+        write_audit_records(connection, history, "redirect", by=self.by, reason=self.reason)
         action.record(connection, len(rows))
         return len(rows)
 
@@ -182,13 +199,16 @@ def _add_released_hold(connection: Connection, partition_no: int, destination: s
 
 def _rename_destination(connection: Connection, rows: Sequence[Any], name: str) -> None:
     """Change the destination's name in the events. The routing key stays the same."""
-    if first_ids := sorted(row.id for row in rows if row.destination_no == 0):
+    first_ids = sorted(row.id for row in rows if row.destination_no == 0)
+    if first_ids:
         connection.execute(update(outbox_event).where(_event.id.in_(first_ids)).values(destination=name))
 
     others: dict[int, list[list[str | None]]] = {}
     for row in rows:
         if row.destination_no > 0:
-            others.setdefault(row.id, json.loads(row.more_destinations))[row.destination_no - 1][0] = name
+            names_and_routing_keys = others.setdefault(row.id, json.loads(row.more_destinations))
+            name_and_routing_key = names_and_routing_keys[row.destination_no - 1]
+            name_and_routing_key[0] = name
 
     if others:
         connection.execute(

@@ -81,8 +81,10 @@ def replay_rows(connection: Connection, rows: Sequence[FailureRow], *, by: str, 
     dead = [row for row in rows if row.event_id is not None and row.state == "DEAD"]
     retrying = [row for row in rows if row.state == "RETRY"]
     due_now = {"state": "RETRY", "due_at": text(clock.now(connection))}
+
     replayed = _update_rows(connection, dead, "replay", by, reason, **due_now, attempts=0, isolated_attempts=0)
-    return replayed + _update_rows(connection, retrying, "retry", by, reason, **due_now)
+    retried = _update_rows(connection, retrying, "retry", by, reason, **due_now)
+    return replayed + retried
 
 
 def release_rows(connection: Connection, rows: Sequence[FailureRow], *, by: str, reason: str) -> int:
@@ -128,20 +130,24 @@ def _update_rows(
         .where(*(_parked[name] == bindparam(f"key_{name}") for name in _PRIMARY_KEY))
         .values(destination_hash=bindparam("new_destination_hash"), **values)
     )
+
     updated = 0
     for page in chunked(rows, PAGE_SIZE):
         heads = holds.lock(connection, map(ordering_key_of, page))
-        if not (locked := _lock_unchanged(connection, page)):
+        locked = _lock_unchanged(connection, page)
+        if not locked:
             continue
 
         audit_rows = [{name: getattr(row, name) for name in _AUDITED_COLUMNS} for row in locked]
         write_audit_records(connection, audit_rows, action, by, reason)
-        parameters = [
-            {f"key_{name}": getattr(row, name) for name in _PRIMARY_KEY}
-            | {"new_destination_hash": ordering_key_of(row).destination_hash}
-            for row in locked
-        ]
+
+        parameters = []
+        for row in locked:
+            row_parameters = {f"key_{name}": getattr(row, name) for name in _PRIMARY_KEY}
+            row_parameters["new_destination_hash"] = ordering_key_of(row).destination_hash
+            parameters.append(row_parameters)
         connection.execute(statement, parameters)
+
         holds.release_by_head(connection, heads, [(ordering_key_of(row), row.id) for row in locked])
         updated += len(locked)
 
@@ -161,6 +167,7 @@ def _lock_unchanged(connection: Connection, rows: Sequence[FailureRow]) -> list[
         .order_by(columns[0] + 0, *columns[1:])
         .with_for_update()
     )
+
     locked = {tuple(row) for row in connection.execute(query)}
     return [
         row
@@ -196,19 +203,25 @@ def requeue_deliveries(connection: Connection, deliveries: Sequence[DeliveryStat
 
     partitions = read_partition_count(connection)
     heads = holds.lock(connection, [_delivery_ordering_key(delivery, partitions) for delivery in deliveries])
+
     row_ids = sorted({delivery.event.id for delivery in deliveries})
     # An orphan does not have a delivery row to lock. Lock its event instead, to block other operators and the pruner.
     query = select(outbox_event.c.recorded_at).where(outbox_event.c.id.in_(row_ids)).order_by(outbox_event.c.id)
     connection.execute(with_index(query, outbox_event).with_for_update()).all()
+
     expected = set(deliveries)
     current = read_deliveries(connection, get_by_row_ids(connection, row_ids))
-    if unchanged := [delivery for delivery in current if delivery in expected and not delivery.event.is_erased]:
-        insert_parked(connection, unchanged, partitions, state="RETRY", due_at=text(clock.now(connection)))
-        _delete_receipts(connection, unchanged)
-        write_audit_records(connection, [*map(_build_failure_columns, unchanged)], "requeue", by, reason)
-        keys_and_ids = [(_delivery_ordering_key(delivery, partitions), delivery.event.id) for delivery in unchanged]
-        holds.release_by_head(connection, heads, keys_and_ids)
+    unchanged = [delivery for delivery in current if delivery in expected and not delivery.event.is_erased]
+    if not unchanged:
+        return 0
 
+    insert_parked(connection, unchanged, partitions, state="RETRY", due_at=text(clock.now(connection)))
+    _delete_receipts(connection, unchanged)
+    history = [_build_failure_columns(delivery) for delivery in unchanged]
+    write_audit_records(connection, history, "requeue", by, reason)
+
+    keys_and_ids = [(_delivery_ordering_key(delivery, partitions), delivery.event.id) for delivery in unchanged]
+    holds.release_by_head(connection, heads, keys_and_ids)
     return len(unchanged)
 
 
@@ -227,16 +240,28 @@ def insert_parked(connection: Connection, deliveries: Sequence[DeliveryState], p
 
 def _build_failure_columns(delivery: DeliveryState) -> dict[str, object]:
     """Return the columns that record why the delivery needs repair: it is an orphan, or its sent message was lost."""
-    position = "" if delivery.offset is None else f" to {delivery.partition or 0}/{delivery.offset}"
-    lost_error = f"lost: {delivery.relay} had sent it{position} at {delivery.at}"
-    cause, error = ("orphan", _ORPHAN_ERROR) if delivery.state == "ORPHAN" else ("lost", lost_error)
-    return dict(zip(_AUDITED_COLUMNS, (delivery.event.id, delivery.destination_no, 0, cause, error), strict=True))
+    if delivery.state == "ORPHAN":
+        cause = "orphan"
+        error = _ORPHAN_ERROR
+    else:
+        position = "" if delivery.offset is None else f" to {delivery.partition or 0}/{delivery.offset}"
+        cause = "lost"
+        error = f"lost: {delivery.relay} had sent it{position} at {delivery.at}"
+
+    return {
+        "id": delivery.event.id,
+        "destination_no": delivery.destination_no,
+        "attempts": 0,
+        "cause": cause,
+        "error": error,
+    }
 
 
 def _delete_receipts(connection: Connection, deliveries: Sequence[DeliveryState]) -> None:
     published = [delivery for delivery in deliveries if delivery.state == "SENT"]
     if not published:
         return
+
     receipt = outbox_receipt.c
     connection.execute(
         delete(outbox_receipt).where(receipt.id == bindparam("row_id"), receipt.destination_no == bindparam("number")),

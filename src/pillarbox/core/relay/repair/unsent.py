@@ -53,11 +53,13 @@ def remove_queued(connection: Connection, row_ids: Sequence[int]) -> None:
     revoke_leases(connection, (row.partition_no for row in read_queued(connection, row_ids)))
     by_id = {event.id: event for event in get_by_row_ids(connection, row_ids)}
     rows = [row for row in read_queued(connection, row_ids) if row.id in by_id]
-    keys = [
-        OrderingKey(row.partition_no, row.key_hash, hash_of(by_id[row.id].destinations[row.destination_no].name))
-        for row in rows
-    ]
+
+    keys = []
+    for row in rows:
+        destination = by_id[row.id].destinations[row.destination_no]
+        keys.append(OrderingKey(row.partition_no, row.key_hash, hash_of(destination.name)))
     heads = holds.lock(connection, keys)
+
     now = text(clock.now(connection))
     for row, key in zip(rows, keys, strict=True):
         state = "CANCELED" if row.state == "SCHEDULED" else "DISCARDED"
@@ -86,6 +88,7 @@ def read_queued(connection: Connection, row_ids: Collection[int]) -> Sequence[An
     columns = ("partition_no", "key_hash", "id", "destination_no")
     ready = outbox_ready.c
     parked = outbox_parked.c
+
     parked_rows = select(*parked[columns], parked.state).where(
         parked.state.in_((*WAITING_STATES, "DEAD")), in_list(parked.id, row_ids)
     )
@@ -113,9 +116,15 @@ def discard_waiting(connection: Connection, event_ids: Sequence[str], *, by: str
     revoke_leases(connection, (row.partition_no for row in read_queued(connection, row_ids)))
     waiting = [delivery for delivery in read_deliveries(connection, events) if delivery.state in WAITING_TO_SEND]
     remove_queued(connection, row_ids)
+
     history = [
-        {"id": event.id, "destination_no": destination_no, "attempts": 0, "error": error or state.lower()}
-        for event, destination_no, state, _, _, error, *_ in waiting
+        {
+            "id": delivery.event.id,
+            "destination_no": delivery.destination_no,
+            "attempts": 0,
+            "error": delivery.error or delivery.state.lower(),
+        }
+        for delivery in waiting
     ]
     if history:
         repair_sql.write_audit_records(connection, history, "discard", by, reason)

@@ -63,7 +63,8 @@ def check_broker(record: BrokerRecord | None, broker: BrokerIdentity, *, connect
 
     # A publisher may learn the last parts of its namespace only when it connects, such as a PostgreSQL schema.
     may_be_incomplete = not connected and recorded.namespace.startswith(f"{broker.namespace}, ")
-    if recorded.namespace and broker.namespace and recorded.namespace != broker.namespace and not may_be_incomplete:
+    namespaces_differ = recorded.namespace and broker.namespace and recorded.namespace != broker.namespace
+    if namespaces_differ and not may_be_incomplete:
         raise _mismatch(
             recorded, broker, "The namespaces differ, so the existing consumers would not receive the messages."
         )
@@ -93,7 +94,8 @@ def _updated_record(record: BrokerRecord, broker: BrokerIdentity) -> BrokerRecor
 
     # A loopback address is often a tunnel and may later lead to a different broker, so it is not added to the record.
     added = (address for address in broker.addresses if not address.startswith(_LOOPBACK))
-    return record._replace(broker=broker._replace(addresses=_deduplicate((*recorded.addresses, *added))))
+    addresses = _deduplicate((*recorded.addresses, *added))
+    return record._replace(broker=broker._replace(addresses=addresses))
 
 
 def _deduplicate(values: Iterable[str]) -> tuple[str, ...]:
@@ -138,9 +140,10 @@ class BrokerGuard:
         # identity includes what the broker reports on connecting, such as Kafka's cluster ID.
         connected = self.connected
         broker = self._publisher.identity()
-        if (broker, connected, acquired_count) == self._last_check_inputs and (
-            self.refusal is None or now < self._retry_at
-        ):
+
+        inputs = (broker, connected, acquired_count)
+        is_retry_due = self.refusal is not None and now >= self._retry_at
+        if inputs == self._last_check_inputs and not is_retry_due:
             return self.refusal
 
         try:
@@ -148,15 +151,14 @@ class BrokerGuard:
         except BrokerMismatchError as error:
             if str(error) != str(self.refusal):
                 relay_log.error("the relay refuses to publish: %s", error)
-
-            self.refusal, self._retry_at = error, now + self._interval
+            self.refusal = error
+            self._retry_at = now + self._interval
         else:
             if self.refusal is not None:
                 relay_log.info("the outbox now publishes to %s; the relay resumes", broker)
-
             self.refusal = None
 
-        self._last_check_inputs = broker, connected, acquired_count
+        self._last_check_inputs = inputs
         self._may_publish = connected and self.refusal is None
         return self.refusal
 
@@ -168,6 +170,7 @@ class BrokerGuard:
         """
         if self._may_publish:
             return
+
         if not self.connected:
             self._publisher.open()
             self.connected = True
@@ -204,6 +207,7 @@ class BrokerRegistry:
         new = check_broker(old, broker, connected=True)
         assert new is not None
         _write_record(connection, new)
+
         if old is not None and new.previous_ids != old.previous_ids:
             change = f"expected {old.broker}, found {broker}"
             incidents.write(connection, incidents.BROKER_CHANGED, by=relay_id, detail=change)
@@ -225,9 +229,12 @@ def switch_broker(connection: Connection, broker: BrokerIdentity, *, by: str, re
     partitions = outbox_partition.c.partition_no
     connection.execute(select(partitions).order_by(partitions).with_for_update()).all()
     connection.execute(text(f"UPDATE pillarbox_partition SET {NO_OWNER}, in_flight_max_id = 0"))
+
     old = _lock_record(connection)
     _write_record(connection, BrokerRecord(broker))
-    Action("switch-broker", str(broker), by, reason).record(connection, 1, detail=f"was {old.broker}" if old else None)
+
+    detail = f"was {old.broker}" if old else None
+    Action("switch-broker", str(broker), by, reason).record(connection, 1, detail=detail)
     return old.broker if old else None
 
 
@@ -244,7 +251,11 @@ def _write_record(connection: Connection, record: BrokerRecord) -> None:
 
 def _read_record(connection: Connection, *, lock: bool = False) -> BrokerRecord | None:
     query = select(*outbox_state.c[_COLUMNS]).where(outbox_state.c.broker_type.is_not(None))
-    if (row := connection.execute(query.with_for_update() if lock else query).first()) is None:
+    if lock:
+        query = query.with_for_update()
+
+    row = connection.execute(query).first()
+    if row is None:
         return None
 
     kind, addresses, *identity, previous_ids = row

@@ -99,13 +99,18 @@ class LockObserver:
         """Record one check, and return the relays whose leases should be revoked."""
         free = [row for row in rows if row.lock is not None and not row.is_lock_held]
         free_locks = {row.lock for row in free}
-        self._ignored_locks = free_locks if self._ignored_locks is None else self._ignored_locks & free_locks
+        if self._ignored_locks is None:
+            self._ignored_locks = free_locks
+        else:
+            self._ignored_locks = self._ignored_locks & free_locks
+
         # A renewal changes the key and so restarts the count. The observer's own renewals must not have that effect.
-        candidates = {
-            (row.lock, None if row.relay_id == self._relay_id else row.alive_until): row
-            for row in free
-            if row.is_registered and row.lock not in self._ignored_locks
-        }
+        candidates = {}
+        for row in free:
+            if row.is_registered and row.lock not in self._ignored_locks:
+                alive_until = None if row.relay_id == self._relay_id else row.alive_until
+                candidates[row.lock, alive_until] = row
+
         self._free_counts = {key: self._free_counts.get(key, 0) + 1 for key in candidates}
         self.free_checks_by_relay = {row.relay_id: self._free_counts[key] for key, row in candidates.items()}
         return [row for key, row in candidates.items() if self._free_counts[key] >= CHECKS_BEFORE_REVOKING]
@@ -128,15 +133,18 @@ class SessionLockDetector:
 
     def start(self, on_relays_changed: Callable[[], None], renew_now: Callable[[], None]) -> None:
         if self._session is not None:
+            # One statement, because the session's thread is already running and calls both.
             self._session.on_relays_changed, self._session.renew_now = on_relays_changed, renew_now
             return
+
         session = LockSession(self._engine, self._relay_id, on_relays_changed, renew_now)
         session.check()  # Take the lock before the relay publishes, because the first event may crash the process.
         self.adopt(session)
 
     def adopt(self, session: LockSession) -> None:
         """Continue the checks of a session on a thread. A later call of `start` only replaces its callbacks."""
-        self._session, self._stopping = session, threading.Event()
+        self._session = session
+        self._stopping = threading.Event()
         self._thread = create_thread(
             target=session.run, args=(self._stopping,), name="pillarbox-crash-detector", daemon=True
         )
@@ -144,7 +152,10 @@ class SessionLockDetector:
 
     def stop(self) -> None:
         self._stopping.set()
-        thread, self._thread, self._session = self._thread, None, None
+        thread = self._thread
+        self._thread = None
+        self._session = None
+
         if thread is not None:
             thread.join(_STOP_TIMEOUT)
 
@@ -163,21 +174,26 @@ class LockSession:
         self._relay_id = relay_id
         self.on_relays_changed = on_relays_changed
         self.renew_now = renew_now
+
         self._dialect = dialect_of(engine)
         self._lock = secrets.randbits(62) + 1
         sql = _POSTGRES_SQL if self._dialect.name == "postgresql" else _MYSQL_SQL
         self._sql = _LockSql(*(statement.format(own=self._lock) for statement in sql))
         self._outage = OutageTracker(log, "crash detection (leases expire without it)", "the database", time.monotonic)
         self._observer = LockObserver(relay_id, after_interruption=False)
+
         self.connection: Connection | None = None
         self._driver_connection: Any = None
         self._pool_at_connect = engine.pool
         self._registered_ids: set[str] = set()
         self._retry_at = 0.0
-        self._failures = self._unregistered_checks = 0
+        self._failures = 0
+        self._unregistered_checks = 0
         self._is_disabled = not self._dialect.has_server
-        self.is_alone = self.has_lock = False
-        self._has_stored_lock = self._has_stored_lock_on_connection = False
+        self.is_alone = False
+        self.has_lock = False
+        self._has_stored_lock = False
+        self._has_stored_lock_on_connection = False
 
     @property
     def check_interval(self) -> float:
@@ -207,7 +223,10 @@ class LockSession:
 
     def close(self) -> None:
         """Close the connection, which releases the lock."""
-        connection, self.connection, self.has_lock = self.connection, None, False
+        connection = self.connection
+        self.connection = None
+        self.has_lock = False
+
         if connection is not None:
             connection.invalidate()  # Otherwise close() would send a ROLLBACK, and wait for an unreachable server.
             connection.close()
@@ -223,9 +242,14 @@ class LockSession:
         """Run one check. Errors are logged and not raised, because the relay works without the detector."""
         if self._is_disabled:
             return
-        was_connected, self.is_alone = self.connection is not None, False
-        if time.monotonic() >= self._retry_at and not self._try_check() and was_connected:
-            self._try_check()
+
+        was_connected = self.connection is not None
+        self.is_alone = False
+        if time.monotonic() >= self._retry_at:
+            succeeded = self._try_check()
+            if not succeeded and was_connected:
+                self._try_check()
+
         if self._has_stored_lock and not self.has_lock:
             self.renew_now()  # Show the other relays that this one is still running.
 
@@ -255,24 +279,40 @@ class LockSession:
         may_have_failed_over = (
             self._pool_at_connect is not self._engine.pool or self._unregistered_checks >= _CHECKS_BEFORE_RECONNECTING
         )
-        connection = self._connect() if self.connection is None or may_have_failed_over else self.connection
+        connection = self.connection
+        if connection is None or may_have_failed_over:
+            connection = self._connect()
+
         if self._is_disabled:
             self.close()
             return
 
-        self.has_lock = self.has_lock or bool(fetch(connection, self._sql.try_acquire)[0][0])
+        if not self.has_lock:
+            (is_acquired,) = fetch(connection, self._sql.try_acquire)[0]
+            self.has_lock = bool(is_acquired)
+
         rows = self._read_relays(connection)
         if any(row.lock == self._lock and not row.is_lock_held for row in rows):
             self.has_lock = False  # A proxy has replaced the server connection.
 
         crashed = self._observer.find_crashed([row for row in rows if row.lock != self._lock])
-        revoked = [row.relay_id for row in crashed if self._revoke(connection, row)]
+        revoked = []
+        for relay in crashed:
+            if self._revoke(connection, relay):
+                revoked.append(relay.relay_id)
+
         if self.has_lock and not self._has_stored_lock_on_connection:
             self._store_lock(connection)
 
-        self.is_alone = self.has_lock and [row.lock for row in rows if row.is_registered] == [self._lock]
-        registered_ids = {row.relay_id for row in rows if row.is_registered}
-        self._unregistered_checks = 0 if self._relay_id in registered_ids else self._unregistered_checks + 1
+        registered = [row for row in rows if row.is_registered]
+        self.is_alone = self.has_lock and [row.lock for row in registered] == [self._lock]
+
+        registered_ids = {row.relay_id for row in registered}
+        if self._relay_id in registered_ids:
+            self._unregistered_checks = 0
+        else:
+            self._unregistered_checks += 1
+
         if self._unregistered_checks == 1 or self._relay_id in revoked:
             self.renew_now()
 
@@ -282,7 +322,9 @@ class LockSession:
 
     def _connect(self) -> Connection:
         """Open a connection. Close the previous one only afterwards, so that its lock stays held if this fails."""
-        self._pool_at_connect, self._unregistered_checks = self._engine.pool, 0
+        self._pool_at_connect = self._engine.pool
+        self._unregistered_checks = 0
+
         previous = self.connection
         try:
             connection = self._engine.connect().execution_options(isolation_level="AUTOCOMMIT")
@@ -296,8 +338,10 @@ class LockSession:
         if previous is not None:
             self.close_after_error()
 
-        self.connection, self._driver_connection = connection, connection.connection.dbapi_connection
+        self._driver_connection = connection.connection.dbapi_connection
+        self.connection = connection
         self._has_stored_lock_on_connection = False
+
         # Behind a pooler, the lock would stay in a server session that other clients share.
         may_be_pooled = bool(transaction_setup_sql(connection))
         connection.detach()
@@ -325,7 +369,8 @@ class LockSession:
             " WHERE relay_id = :relay AND (session_lock IS NULL OR session_lock = :lock)"
         )
         if connection.execute(text(sql), {"relay": self._relay_id, "lock": self._lock}).rowcount:
-            self._has_stored_lock = self._has_stored_lock_on_connection = True
+            self._has_stored_lock = True
+            self._has_stored_lock_on_connection = True
 
     def _revoke(self, connection: Connection, crashed: RelayRow) -> bool:
         """Make a relay's leases and registration expire. Return False if another relay has done that already.
@@ -340,6 +385,7 @@ class LockSession:
             f" AND EXISTS (SELECT 1 FROM pillarbox_relay WHERE {is_same_process})"
         )
         connection.execute(text(expire_leases), parameters)
+
         expire_registration = "" if crashed.relay_id == self._relay_id else f", alive_until = {now}"
         sql = f"UPDATE pillarbox_relay SET session_lock = NULL{expire_registration} WHERE {is_same_process}"
         if not connection.execute(text(sql), parameters).rowcount:

@@ -50,11 +50,14 @@ def use_relays(connection: Connection) -> None:
 
 def _set_mode(connection: Connection, mode: str, connector: str | None) -> None:
     """Change the mode and end all leases. A relay reads the mode when it acquires a partition."""
-    if not connection.exec_driver_sql(f"UPDATE pillarbox_meta SET mode = '{mode}' WHERE mode <> '{mode}'").rowcount:
+    result = connection.exec_driver_sql(f"UPDATE pillarbox_meta SET mode = '{mode}' WHERE mode <> '{mode}'")
+    if not result.rowcount:
         return
+
     fetch(connection, "SELECT partition_no FROM pillarbox_partition ORDER BY partition_no FOR UPDATE")
     values = "owner = '', leased_until = '1970-01-01 00:00:00', in_flight_max_id = 0, low_watermark = 0"
     connection.exec_driver_sql(f"UPDATE pillarbox_partition SET {values}")
+
     write_state(connection, debezium_connector=connector)
     incidents.remove(connection, incidents.DEBEZIUM_SKIPPED)
 
@@ -62,16 +65,18 @@ def _set_mode(connection: Connection, mode: str, connector: str | None) -> None:
 def insert_receipts(connection: Connection, topic: str, records: Sequence[StoredRecord]) -> int:
     """Insert a receipt for each unconfirmed event that is in ``records``. Return their number."""
     lock_connector(connection)
+
     # Records from other producers may have invalid event IDs. Ignore those IDs, because the database may be unable to
     # compare them with an ASCII column.
     by_id = {record.event_id: record for record in reversed(records) if _VALID_EVENT_ID.fullmatch(record.event_id)}
     if not by_id:
         return 0
 
+    placeholders = ", ".join(["%s"] * len(by_id))
     rows = fetch(
         connection,
         "SELECT e.id, e.event_id, e.destination FROM pillarbox_event e"
-        f" WHERE e.event_id IN ({', '.join(['%s'] * len(by_id))}) AND {IS_UNCONFIRMED}",
+        f" WHERE e.event_id IN ({placeholders}) AND {IS_UNCONFIRMED}",
         tuple(by_id),
     )
     matches = {row_id: by_id[event_id] for row_id, event_id, destination in rows if destination == topic}
@@ -79,13 +84,15 @@ def insert_receipts(connection: Connection, topic: str, records: Sequence[Stored
         return 0
 
     # Delete by primary key. With a list of IDs, MySQL may scan the table and wait for the rows of open transactions.
+    partition_nos = ", ".join(str(number) for number in range(read_partition_count(connection)))
+    row_ids = ", ".join(str(row_id) for row_id in matches)
     ready_keys = fetch(
         connection,
         "SELECT partition_no, id, destination_no FROM pillarbox_ready"
-        f" WHERE partition_no IN ({', '.join(map(str, range(read_partition_count(connection))))})"
-        f" AND destination_no = 0 AND id IN ({', '.join(map(str, matches))})",
+        f" WHERE partition_no IN ({partition_nos}) AND destination_no = 0 AND id IN ({row_ids})",
     )
     delete_rows(connection, _READY, sorted(map(tuple, ready_keys)))
+
     values = ", ".join(
         f"({row_id:d}, 0, {clock.now(connection)}, 'debezium', 0, {record.partition:d}, {record.offset:d})"
         for row_id, record in sorted(matches.items())

@@ -68,13 +68,20 @@ def elect(candidates: Sequence[Candidate]) -> set[str]:
         return set()
 
     # One of the relays that refuse to publish stays active, to report the problem and to notice when it is solved.
-    elected = [relay for relay in candidates if relay.role == "embedded" and relay.refuses_to_publish][-1:]
-    in_line = [relay for role in ("embedded", "standby") for relay in usable if relay.role == role]
+    refusing = [relay for relay in candidates if relay.role == "embedded" and relay.refuses_to_publish]
+    elected = refusing[-1:]
+
+    active = [relay for relay in usable if relay.role == "embedded"]
+    standbys = [relay for relay in usable if relay.role == "standby"]
+    in_line = active + standbys
     if in_line and in_line[0].is_failing:
         first, *others = in_line
         publishing = [relay for relay in others if relay.state == "working" and relay.has_published]
-        others.sort(key=lambda relay: relay.host == first.host)
-        elected += publishing[:1] or [first, *others[:1]]
+        if publishing:
+            elected.append(publishing[0])
+        else:
+            others.sort(key=lambda relay: relay.host == first.host)  # Other hosts come first.
+            elected += [first, *others[:1]]
     else:
         elected += in_line[:1]
 
@@ -85,7 +92,8 @@ def blocks_another_host(relay: Candidate, candidates: Sequence[Candidate]) -> bo
     """Return True if ``relay`` is the second active relay that fails, while a standby on a third host could try."""
     failing = [other for other in candidates if other.role == "embedded" and other.is_failing]
     standby_hosts = {other.host for other in candidates if other.role == "standby"}
-    return relay in failing[1:] and bool(standby_hosts - {other.host for other in failing})
+    untried_hosts = standby_hosts - {other.host for other in failing}
+    return relay in failing[1:] and bool(untried_hosts)
 
 
 @dataclass(eq=False)
@@ -111,9 +119,14 @@ class Election:
     def __post_init__(self) -> None:
         self._transactions = Transactions(self.engine, tries=2)
         self._session: LockSession | None = None
-        self._renewed_at = self._renew_at = self._elected_at = 0.0
-        self._no_takeover_until = self._no_registration_until = 0.0
-        self._is_next = self._must_read = self._has_recorded_publish = False
+        self._renewed_at = 0.0
+        self._renew_at = 0.0
+        self._elected_at = 0.0
+        self._no_takeover_until = 0.0
+        self._no_registration_until = 0.0
+        self._is_next = False
+        self._must_read = False
+        self._has_recorded_publish = False
 
     def stand_by(self) -> float | None:
         """Stay registered as a standby. Return the seconds until the next call, or None if the relay is elected.
@@ -134,15 +147,18 @@ class Election:
             candidates = self._run(session, self._read_candidates)
             relay_id = self.registration.relay_id
             if relay_id in elect(candidates) and time.monotonic() >= self._no_takeover_until:
-                self.registration.role, self._has_recorded_publish = "embedded", False
+                self.registration.role = "embedded"
+                self._has_recorded_publish = False
                 self._elected_at = time.monotonic()
                 self.detector.adopt(session)
                 return None
 
             standby_ids = [relay.relay_id for relay in candidates if relay.role == "standby"]
-            self._is_next, self._must_read = relay_id in standby_ids[:2], False
+            self._is_next = relay_id in standby_ids[:2]
+            self._must_read = False
 
-        interval = CHECK_INTERVAL if self._is_next or session.has_seen_free_lock else 2 * CHECK_INTERVAL
+        checks_often = self._is_next or session.has_seen_free_lock
+        interval = CHECK_INTERVAL if checks_often else 2 * CHECK_INTERVAL
         return min(interval, self.lease / 6)
 
     def should_step_down(self, *, has_published: bool) -> bool:
@@ -163,8 +179,10 @@ class Election:
         own = next((relay for relay in candidates if relay.relay_id == self.registration.relay_id), None)
         if own is None:
             return False
+
         if own.relay_id in elect(candidates):
             return time.monotonic() - self._elected_at > self.lease and blocks_another_host(own, candidates)
+
         if own.refuses_to_publish:  # If all relays refuse, they would otherwise take turns without a pause.
             self._no_registration_until = time.monotonic() + 4 * self.lease
 
@@ -172,7 +190,8 @@ class Election:
 
     def leave(self) -> None:
         """Deregister and close the connection. The relay may call `stand_by` again afterwards."""
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         if self.registration.role == "embedded":
             self.detector.stop()  # Its thread closes the session.
         elif session is not None:
@@ -192,7 +211,13 @@ class Election:
         self.registration.role = "standby"
         self._transactions.write(lambda connection: self.registration.register(connection, self.lease))
         self._record_renewal()
-        self._session = LockSession(self.engine, self.registration.relay_id, self._request_read, self._request_renewal)
+
+        self._session = LockSession(
+            self.engine,
+            self.registration.relay_id,
+            on_relays_changed=self._request_read,
+            renew_now=self._request_renewal,
+        )
         return self._session
 
     def _renew(self, session: LockSession) -> None:
@@ -221,13 +246,18 @@ class Election:
             except (exc.SQLAlchemyError, OSError) as error:
                 log.debug("repeating a statement on a new connection: %s", error)
                 session.close_after_error()
+
         return self._transactions.write(work)
 
     def _read_candidates(self, connection: Connection) -> list[Candidate]:
-        """Leave out the relays that seem to have crashed, so that a successor connects before their leases end."""
+        """Read the running relays, starting with the oldest.
+
+        Relays that seem to have crashed are left out, so that a successor connects before their leases end.
+        """
         suspected_ids = self._session.suspected_ids if self._session else ()
         sql = (
             "SELECT relay_id, role, wants_partitions, state, has_published, host FROM pillarbox_relay"
             f" WHERE {clock.is_leased(connection, 'alive_until')} ORDER BY started_at, relay_id"
         )
-        return [Candidate(*row) for row in fetch(connection, sql) if row[0] not in suspected_ids]
+        candidates = [Candidate(*row) for row in fetch(connection, sql)]
+        return [relay for relay in candidates if relay.relay_id not in suspected_ids]

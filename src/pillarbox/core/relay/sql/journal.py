@@ -70,18 +70,21 @@ class Journal:
 
     def __post_init__(self) -> None:
         self._has_failed = False
+
         self._lock = threading.Lock()  # Guards the buffer: the next five attributes.
         self._attempts: list[tuple[Attempt, float]] = []  # Each attempt with the monotonic time of its failure.
         self._dropped_attempts = 0
         self._sent: Counter[str] = Counter()
         self._dead: Counter[str] = Counter()
         self._destinations: set[str] = set()
+
         self._counts_due_at = 0.0
         self._stored_state: RelayState | None = None
         self._reported_rewind: SeenEvent | None = None
         self._report_rewind_until = 0.0
         # The newest event that the relay had read before the final step of the last orphan scan. None during a scan.
         self._scanned_up_to: SeenEvent | None = SeenEvent()
+
         now = time.monotonic()
         self._due_at = {"backlog": now + 10, "orphans": now + 10, "prune": now + 60, "orphans_while_idle": now + 900}
         self._retry_at: dict[str, float] = {}
@@ -119,8 +122,10 @@ class Journal:
 
         try:
             self.record_state(state)
-            while self._write_attempts() and is_final:  # Write one chunk, or all chunks.
-                pass
+
+            has_written = self._write_attempts()
+            while has_written and is_final:  # Only the final flush writes more than one chunk.
+                has_written = self._write_attempts()
 
             if is_final or time.monotonic() >= self._counts_due_at:
                 self._write_counts()
@@ -134,17 +139,26 @@ class Journal:
         for name, count in Counter([delivery.message.destination for delivery in deliveries]).items():
             if len(self._destinations) < backlog.MAX_DESTINATIONS:
                 self._destinations.add(name)
-            counts[name if name in self._destinations else backlog.OTHER_DESTINATIONS] += count
+
+            if name in self._destinations:
+                counts[name] += count
+            else:
+                counts[backlog.OTHER_DESTINATIONS] += count
 
     def _write_attempts(self) -> bool:
         now = time.monotonic()
         chunk = self._attempts[:_ATTEMPTS_PER_WRITE]
-        if not chunk or not self.record_attempts([(attempt, now - failed_at) for attempt, failed_at in chunk]):
+        if not chunk:
+            return False
+
+        attempts_with_age = [(attempt, now - failed_at) for attempt, failed_at in chunk]
+        if not self.record_attempts(attempts_with_age):
             return False
 
         with self._lock:
             del self._attempts[: len(chunk)]
-            dropped, self._dropped_attempts = self._dropped_attempts, 0
+            dropped = self._dropped_attempts
+            self._dropped_attempts = 0
 
         if dropped:
             log.warning(
@@ -157,6 +171,7 @@ class Journal:
         with self._lock:
             sent = self._sent.copy()
             dead = self._dead.copy()
+
         if (sent or dead) and self.record_counts(sent, dead):
             self._counts_due_at = time.monotonic() + _COUNTS_INTERVAL
             with self._lock:
@@ -166,9 +181,9 @@ class Journal:
     def record_state(self, state: RelayState) -> bool:
         """Store the relay's state if it has changed, and report a rewind if one was detected."""
         self._report_rewind()
-        return state == self._stored_state or self._try_write(
-            "state", lambda connection: self.write_state(connection, state)
-        )
+        if state == self._stored_state:
+            return True
+        return self._try_write("state", lambda connection: self.write_state(connection, state))
 
     def write_state(self, connection: Connection, state: RelayState) -> None:
         self._stored_state = None
@@ -198,7 +213,7 @@ class Journal:
                 values = (*primary_key, self.relay_id, outcome, sanitize_error(error)[:_MAX_ERROR_LENGTH])
                 rows[primary_key] = dict(zip(outbox_attempt.c.keys(), values, strict=True))
 
-            connection.execute(insert(outbox_attempt), [*rows.values()])
+            connection.execute(insert(outbox_attempt), list(rows.values()))
 
         return self._try_write("attempts", write)
 
@@ -216,7 +231,8 @@ class Journal:
         # have read events that this one has not.
         if self.rewind_detector.newest != self._scanned_up_to or self._reschedule_if_due("orphans_while_idle", 900):
             self._scanned_up_to = None
-            return not self._reschedule_if_due("orphans", 5) or self._try_write("orphans", self._scan_for_orphans)
+            if self._reschedule_if_due("orphans", 5):
+                return self._try_write("orphans", self._scan_for_orphans)
 
         return True
 
@@ -234,8 +250,10 @@ class Journal:
 
         if lost != self._reported_rewind:
             # The reporting period has no end until a report has been written successfully.
-            self._reported_rewind, self._report_rewind_until = lost, float("inf")
-            self._stored_state, self._due_at["rewind"] = None, 0.0
+            self._reported_rewind = lost
+            self._report_rewind_until = float("inf")
+            self._stored_state = None
+            self._due_at["rewind"] = 0.0
 
         if time.monotonic() < self._report_rewind_until and self._reschedule_if_due("rewind", 3):
             if self._try_write("rewind", lambda connection: report_rewind(connection, lost, self.relay_id)):
@@ -248,6 +266,7 @@ class Journal:
         now = time.monotonic()
         if now < self._due_at.get(task, 0.0):
             return False
+
         self._due_at[task] = now + interval
         return True
 
@@ -260,7 +279,6 @@ class Journal:
             except exc.DBAPIError as error:
                 if error.connection_invalidated:
                     raise
-
                 return translate_error(error, connection.engine.url)
 
             return None
@@ -276,10 +294,12 @@ class Journal:
 
         if failure is not None:
             self._retry_at[task] = time.monotonic() + self._outage.record_failure(failure, _MIN_DELAY_AFTER_FAILURE)
-        elif self._retry_at.pop(task, None) and not self._retry_at:
-            self._outage.record_success()
+            return False
 
-        return failure is None
+        was_failing = bool(self._retry_at.pop(task, None))
+        if was_failing and not self._retry_at:
+            self._outage.record_success()
+        return True
 
 
 def prune_journal(connection: Connection) -> None:
@@ -292,9 +312,11 @@ def prune_journal(connection: Connection) -> None:
     audit_log.delete_old_repairs(connection)
     audit_log.delete_old_incidents(connection)
     orphans.remove_resolved_incidents(connection)
+
     sql = (
         f"SELECT DISTINCT a.id FROM (SELECT id FROM pillarbox_attempt ORDER BY id LIMIT {audit_log.CLEANUP_WINDOW}) a"
         " LEFT JOIN pillarbox_event e ON e.id = a.id WHERE e.id IS NULL"
     )
-    if row_ids := connection.scalars(text(sql)).all():
+    row_ids = connection.scalars(text(sql)).all()
+    if row_ids:
         connection.execute(delete(outbox_attempt).where(outbox_attempt.c.id.in_(row_ids)))

@@ -56,7 +56,8 @@ def add_missing_partitions(connection: Connection) -> None:
         return
 
     existing = set(connection.scalars(text("SELECT partition_no FROM pillarbox_partition")).all())
-    if missing := [{"partition_no": number} for number in range(partition_count) if number not in existing]:
+    missing = [{"partition_no": number} for number in range(partition_count) if number not in existing]
+    if missing:
         on_conflict = dialect_of(connection).on_conflict_ignore("partition_no")  # Other relays may insert them too.
         sql = f"INSERT INTO pillarbox_partition (partition_no) VALUES (:partition_no){on_conflict}"
         connection.execute(text(sql), missing)
@@ -71,13 +72,17 @@ def read_members(connection: Connection) -> Members:
         f" UNION ALL SELECT partition_no, owner, CASE WHEN {_is_free_sql(connection)} THEN 1 ELSE 0 END,"
         f" -{dialect.seconds_since('leased_until')} FROM pillarbox_partition"
     )
-    rows = connection.execute(text(sql)).all()
-    states = [
-        PartitionState(partition_no, owner, bool(free), 0.0 if free else max(0.0, float(free_in)))
-        for partition_no, owner, free, free_in in rows
-        if partition_no >= 0
-    ]
-    return Members(sorted(row.relay_id for row in rows if row.partition_no < 0), sorted(states))
+
+    relay_ids = []
+    states = []
+    for partition_no, relay_id, free, free_in in connection.execute(text(sql)).all():
+        if partition_no < 0:
+            relay_ids.append(relay_id)
+        else:
+            seconds_left = 0.0 if free else max(0.0, float(free_in))
+            states.append(PartitionState(partition_no, owner=relay_id, free=bool(free), free_in=seconds_left))
+
+    return Members(sorted(relay_ids), sorted(states))
 
 
 # Acquiring
@@ -95,7 +100,8 @@ class AcquireRequest(NamedTuple):
 
     @classmethod
     def for_partitions(cls, partition_nos: Sequence[int], terms: LeaseTerms) -> AcquireRequest:
-        return cls({number: secrets.randbits(_NONCE_BITS) for number in sorted(set(partition_nos))}, terms)
+        nonces = {number: secrets.randbits(_NONCE_BITS) for number in sorted(set(partition_nos))}
+        return cls(nonces, terms)
 
 
 class _PartitionRow(NamedTuple):
@@ -123,11 +129,15 @@ def acquire(
             lock, and only the condition of the UPDATE decides which relay gets a partition.
     """
     max_event_id = connection.scalar(text("SELECT MAX(id) FROM pillarbox_event")) or 0
-    rows = _without_unrelated_crashes(connection, _select_acquirable(connection, request, skip_locked=skip_locked))
+    rows = _select_acquirable(connection, request, skip_locked=skip_locked)
+    rows = _without_unrelated_crashes(connection, rows)
+
     if skip_locked or not statements.dialect.has_row_locks:
         results = [_acquire_row(connection, request, row, max_event_id) for row in rows]
     else:
-        results = _acquire_with_lock_timeout(connection, statements, request, rows, max_event_id, timed_out)
+        results = _acquire_with_lock_timeout(
+            connection, statements, request, rows, max_event_id=max_event_id, timed_out=timed_out
+        )
 
     acquired = [partition for partition in results if partition is not None]
     holds: dict[int, list[Hold]] = {partition.lease.partition_no: [] for partition in acquired}
@@ -140,10 +150,11 @@ def acquire(
 def _select_acquirable(connection: Connection, request: AcquireRequest, *, skip_locked: bool) -> list[_PartitionRow]:
     """Select the free partitions, and those that an earlier attempt may have acquired already."""
     dialect = dialect_of(connection)
+    lock = dialect.for_update(skip_locked=True) if skip_locked else ""
     sql = (
         f"SELECT {', '.join(_PartitionRow._fields)} FROM pillarbox_partition"
         f" WHERE partition_no IN ({sql_list(request.nonces)}) AND ({_is_free_sql(connection)} OR owner = :owner)"
-        f" ORDER BY partition_no{dialect.for_update(skip_locked=True) if skip_locked else ''}"
+        f" ORDER BY partition_no{lock}"
     )
     return [_PartitionRow(*row) for row in connection.execute(text(sql), {"owner": request.terms.owner})]
 
@@ -159,12 +170,15 @@ def _without_unrelated_crashes(connection: Connection, rows: list[_PartitionRow]
     publishing_owners = set(
         connection.scalars(text("SELECT owner FROM pillarbox_partition WHERE in_flight_max_id > 0"))
     )
-    return [
-        row._replace(recovery_max_id=0, crashes=0)
-        if row.crashes >= ISOLATION_THRESHOLD and row.owner and row.owner not in publishing_owners
-        else row
-        for row in rows
-    ]
+    corrected_rows = []
+    for row in rows:
+        owner_was_idle = bool(row.owner) and row.owner not in publishing_owners
+        if row.crashes >= ISOLATION_THRESHOLD and owner_was_idle:
+            corrected_rows.append(row._replace(recovery_max_id=0, crashes=0))
+        else:
+            corrected_rows.append(row)
+
+    return corrected_rows
 
 
 def _acquire_with_lock_timeout(
@@ -183,11 +197,12 @@ def _acquire_with_lock_timeout(
     """
     if all(row.partition_no in timed_out for row in rows):
         timed_out.clear()
+    rows_to_try = [row for row in rows if row.partition_no not in timed_out]
 
     timeouts = 0
     results = []
     with statements.short_lock_timeout(connection):
-        for row in [row for row in rows if row.partition_no not in timed_out]:
+        for row in rows_to_try:
             try:
                 results.append(_acquire_row(connection, request, row, max_event_id))
             except OperationalError as error:
@@ -209,10 +224,10 @@ def _acquire_row(
     partition_no, owner, token, nonce, low_watermark, in_flight_max_id, recovery_max_id, crashes = row
     old_lease = Lease(partition_no, token, nonce)
     if owner == request.terms.owner and nonce == request.nonces[partition_no]:  # An earlier attempt succeeded.
-        return Partition(old_lease, low_watermark, recovery_max_id, crashes, ())
+        return Partition(old_lease, low_watermark, recovery_max_id, crashes, holds=())
 
     if owner and in_flight_max_id:  # The previous owner crashed with events in flight.
-        crashes = crashes + 1
+        crashes += 1
         recovery_max_id = max(recovery_max_id, min(in_flight_max_id, max_event_id))
 
     if low_watermark > max_event_id:  # The database was restored and will reuse row IDs.
@@ -239,7 +254,7 @@ def _acquire_row(
         return None
 
     new_lease = Lease(partition_no, token + 1, request.nonces[partition_no])
-    return Partition(new_lease, low_watermark, recovery_max_id, crashes, ())
+    return Partition(new_lease, low_watermark, recovery_max_id, crashes, holds=())
 
 
 # Using and ending leases
@@ -254,13 +269,13 @@ def renew(connection: Connection, statements: Statements, terms: LeaseTerms, lea
         f"UPDATE pillarbox_partition SET leased_until = {statements.dialect.now_plus(f'{terms.seconds:f}')},"
         f" lease_ms = :lease_ms WHERE {_HAS_LEASE}"
     )
-    return [
-        lease
-        for lease in sorted(leases)
-        if not connection.execute(
-            sql, {**_lease_parameters(lease, terms.owner), "lease_ms": terms.milliseconds}
-        ).rowcount
-    ]
+    lost = []
+    for lease in sorted(leases):
+        parameters = {**_lease_parameters(lease, terms.owner), "lease_ms": terms.milliseconds}
+        if not connection.execute(sql, parameters).rowcount:
+            lost.append(lease)
+
+    return lost
 
 
 def lock_lease(connection: Connection, owner: str, lease: Lease) -> bool:
@@ -277,7 +292,8 @@ def release(connection: Connection, owner: str, progress: Sequence[Progress]) ->
     )
     for state in sorted(progress):
         parameters = state._asdict()
-        connection.execute(sql, {**_lease_parameters(parameters.pop("lease"), owner), **parameters})
+        lease = parameters.pop("lease")
+        connection.execute(sql, {**_lease_parameters(lease, owner), **parameters})
 
 
 def end_leases(connection: Connection, owner: str) -> None:

@@ -5,7 +5,7 @@ Parked rows that become due move to ``pillarbox_ready`` to be published.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final
 
@@ -38,7 +38,12 @@ def load_holds(connection: Connection, partition_nos: Sequence[int], *, drain_on
         return []
 
     dialect = dialect_of(connection)
-    hint, mode_filter = (dialect.force_index("pillarbox_hold_mode"), " AND mode = 'drain'") if drain_only else ("", "")
+    hint = ""
+    mode_filter = ""
+    if drain_only:
+        hint = dialect.force_index("pillarbox_hold_mode")
+        mode_filter = " AND mode = 'drain'"
+
     sql = (
         "SELECT partition_no, key_hash, destination_hash, mode, head_id,"
         f" CASE WHEN due_at IS NULL THEN NULL WHEN {clock.is_in_future(connection, 'since')} THEN 0"
@@ -46,18 +51,22 @@ def load_holds(connection: Connection, partition_nos: Sequence[int], *, drain_on
         f" FROM pillarbox_hold{hint} WHERE partition_no IN ({sql_list(partition_nos)}){mode_filter}"
         " ORDER BY partition_no, key_hash, destination_hash"
     )
-    return [
-        Hold(
-            OrderingKey(*key),
-            mode,
-            head_id,
-            None if due_in is None else max(0.0, float(due_in)),
-            destination,
-            reason,
-            cause,
+
+    holds = []
+    for *key, mode, head_id, seconds_until_due, destination, reason, cause in connection.execute(text(sql)):
+        due_in = None if seconds_until_due is None else max(0.0, float(seconds_until_due))
+        hold = Hold(
+            ordering_key=OrderingKey(*key),
+            mode=mode,
+            head_id=head_id,
+            due_in=due_in,
+            destination=destination,
+            reason=reason,
+            cause=cause,
         )
-        for *key, mode, head_id, due_in, destination, reason, cause in connection.execute(text(sql))
-    ]
+        holds.append(hold)
+
+    return holds
 
 
 def remove_empty_holds(
@@ -70,11 +79,15 @@ def remove_empty_holds(
             f"SELECT {index} FROM (SELECT 1 AS dummy) x{index} WHERE EXISTS ({_held_rows_sql(statements.dialect, key)})"
             for index, key in enumerate(chunk)
         ]
-        in_use = {int(row[0]) for row in fetch(connection, " UNION ALL ".join(selects))}
-        kept += [key for index, key in enumerate(chunk) if index in in_use]
-        statements.delete_rows(
-            connection, HOLDS, [tuple(key) for index, key in enumerate(chunk) if index not in in_use]
-        )
+        in_use = {int(index) for (index,) in fetch(connection, " UNION ALL ".join(selects))}
+
+        empty: list[tuple[int, ...]] = []
+        for index, key in enumerate(chunk):
+            if index in in_use:
+                kept.append(key)
+            else:
+                empty.append(tuple(key))
+        statements.delete_rows(connection, HOLDS, empty)
 
     return kept
 
@@ -150,7 +163,8 @@ def move_due(
             f" FROM {_due_rows_sql(dialect, state, partition_nos)} ORDER BY p.state, p.due_at, p.partition_no, p.id"
             f" LIMIT {limit:d}"
         )
-        rows += _lock_due(connection, state, [*map(tuple, connection.execute(text(select)))])
+        due_rows = [tuple(row) for row in connection.execute(text(select))]
+        rows += _lock_due(connection, state, due_rows)
 
     if not rows:
         return {}
@@ -184,9 +198,11 @@ def _lock_due(connection: Connection, state: str, rows: Sequence[tuple[int, ...]
     the relay, so a locked scheduled row is left for a later call. Rows are locked by primary key, because on MySQL a
     locking scan of the due retries would also wait for the first scheduled row.
     """
+    skips_locked = bool(rows) and state == "SCHEDULED"
+    lock = detect_lock_clause(connection) if skips_locked else dialect_of(connection).for_update()
+
     key_length = len(PARKED.columns)
     locked: set[tuple[int, ...]] = set()
-    lock = detect_lock_clause(connection) if rows and state == "SCHEDULED" else dialect_of(connection).for_update()
     for keys in chunked(sorted(row[:key_length] for row in rows), _KEYS_PER_STATEMENT):
         sql = dialect_of(connection).select_by_keys(
             PARKED, ", ".join(PARKED.columns), keys, where=f"state = '{state}'", lock=lock
@@ -246,12 +262,15 @@ class LostHoldScanner:
             return []
 
         rows = fetch(connection, self._next_pages_sql(dialect_of(connection), partition_nos))
-        page_sizes = Counter(row[0] for row in rows)
+        key_hashes: dict[int, list[int]] = defaultdict(list)
+        for partition_no, key_hash, _is_lost in rows:
+            key_hashes[partition_no].append(key_hash)
+
         for partition_no in partition_nos:
-            if page_sizes[partition_no] < SCAN_PAGE_SIZE:
+            if len(key_hashes[partition_no]) < SCAN_PAGE_SIZE:
                 self._last_key_hashes.pop(partition_no, None)  # Start from the beginning next time.
             else:
-                self._last_key_hashes[partition_no] = max(row[1] for row in rows if row[0] == partition_no)
+                self._last_key_hashes[partition_no] = max(key_hashes[partition_no])
 
         return sorted({(partition_no, key_hash) for partition_no, key_hash, is_lost in rows if is_lost})
 

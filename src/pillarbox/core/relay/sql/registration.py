@@ -29,17 +29,21 @@ class Registration:
     def register(self, connection: Connection, seconds: float) -> None:
         """Register the relay for ``seconds``, and delete registrations that expired long ago."""
         add_missing_partitions(connection)
+
         # An earlier process with this ID may have left its lock number. Its leases have expired with its registration.
         is_expired = f"relay_id = :relay AND NOT {clock.is_leased(connection, 'alive_until')}"
         forget_lock = text(f"UPDATE pillarbox_relay SET session_lock = NULL WHERE {is_expired}")
         connection.execute(forget_lock, {"relay": self.relay_id})
+
         self.renew(connection, seconds)
         set_role = text("UPDATE pillarbox_relay SET role = :role, wants_partitions = :wants WHERE relay_id = :relay")
         connection.execute(set_role, self._role_parameters())
+
         # Select the IDs first. A DELETE by time would wait for the row lock of any relay that hangs during a renewal.
         cutoff = dialect_of(connection).now_plus(str(-_REGISTRATION_RETENTION))
         expired_ids = connection.scalars(text(f"SELECT relay_id FROM pillarbox_relay WHERE alive_until < {cutoff}"))
-        if expired := [{"relay": relay_id} for relay_id in expired_ids]:
+        expired = [{"relay": relay_id} for relay_id in expired_ids]
+        if expired:
             connection.execute(text("DELETE FROM pillarbox_relay WHERE relay_id = :relay"), expired)
 
         self.is_registered = True

@@ -79,7 +79,9 @@ class SqliteStatements(Statements):
         self, connection: Connection, relay_id: str, receipts: Sequence[Receipt], *, overwrite: bool
     ) -> None:
         sql = f"{INSERT_RECEIPTS} VALUES (?, ?, {_NOW}, ?, ?, ?, ?)"
-        sql += self.overwrite_receipts(connection) if overwrite else ""
+        if overwrite:
+            sql += self.overwrite_receipts(connection)
+
         rows: list[tuple[Any, ...]] = [
             (row_id, destination_no, relay_id, token, partition, offset)
             for row_id, destination_no, token, partition, offset in receipts
@@ -106,4 +108,6 @@ def _time_modifier(seconds: float | None) -> str | None:
 
 
 def _execute_many(connection: Connection, sql: str, rows: list[tuple[Any, ...]]) -> int:
-    return connection.exec_driver_sql(sql, rows).rowcount if rows else 0
+    if not rows:
+        return 0
+    return connection.exec_driver_sql(sql, rows).rowcount

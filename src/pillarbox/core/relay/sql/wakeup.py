@@ -106,11 +106,15 @@ class CommitWatcher:
             except Exception as error:  # noqa: BLE001 - Drivers share no base class for errors, and polling continues.
                 if not self._stopping.is_set():
                     reason = translate_error(error, self._engine.url)
-                    self._stopping.wait(self._outage.record_failure(reason, _RECONNECT_DELAY))
+                    delay = self._outage.record_failure(reason, _RECONNECT_DELAY)
+                    self._stopping.wait(delay)
 
     def _wait_for_request(self, timeout: float | None) -> bool:
-        # The first check is needed because `_watch` may have cleared the request that `stop` made.
-        return not self._stopping.is_set() and self._requested.wait(timeout) and not self._stopping.is_set()
+        if self._stopping.is_set():  # `_watch` may have cleared the request that `stop` made.
+            return False
+
+        is_requested = self._requested.wait(timeout)
+        return is_requested and not self._stopping.is_set()
 
     def _watch_while_needed(self) -> None:
         channel_sql = naming_of(self._engine)(notify.CHANNEL_SQL)
@@ -152,6 +156,7 @@ class CommitWatcher:
         pool = self._engine.pool
         replace_at = time.monotonic() + MAX_CONNECTION_AGE
         self._wake(False)  # Events may have been committed while there was no connection.
+
         while self._wait_for_request(_MAX_UNUSED_SECONDS):
             if pool is not self._engine.pool or time.monotonic() > replace_at:
                 return
@@ -191,14 +196,17 @@ def create_detector(connection: Connection) -> Detector:
     """Choose the best detector for a connection in autocommit mode. The connection must not be reused afterwards."""
     driver_connection: Any = connection.connection.dbapi_connection
     naming = naming_of(connection)
+
     # mysqlclient waits in C code. Under gevent or eventlet, a waiting statement would block the whole process.
     blocks_process = connection.dialect.driver == "mysqldb" and detect_monkey_patching()
     if connection.dialect.name in ("mysql", "mariadb") and not blocks_process:
         return ServerSideIdCheck(driver_connection.cursor(), naming)
 
     setup_sql = transaction_setup_sql(connection)  # Only set behind a pooler.
-    # Statements that are sent together run in one transaction, so the pooler's settings apply to the query.
-    sql = f"{setup_sql}; {naming(_SELECT_MAX_ID)}" if setup_sql else naming(_SELECT_MAX_ID)
+    sql = naming(_SELECT_MAX_ID)
+    if setup_sql:
+        # Statements that are sent together run in one transaction, so the pooler's settings apply to the query.
+        sql = f"{setup_sql}; {sql}"
     return ClientSideIdCheck(driver_connection.cursor(), sql)
 
 
@@ -214,7 +222,8 @@ class ClientSideIdCheck:
 
     def wait(self, slowdown: float) -> bool:
         time.sleep(min(_CLIENT_INTERVAL * slowdown, _MAX_INTERVAL))
-        previous_id, self._max_id = self._max_id, self._read_max_id()
+        previous_id = self._max_id
+        self._max_id = self._read_max_id()
         return self._max_id != previous_id
 
     def _read_max_id(self) -> int:
@@ -245,8 +254,10 @@ class ServerSideIdCheck:
         interval = min(_server_interval(time.monotonic() - self._found_at) * slowdown, _MAX_INTERVAL)
         self._cursor.execute(self._naming(_wait_sql(self._max_id, interval)))
         ((_, new_id),) = self._cursor.fetchall()
+
         if new_id is not None:
-            self._max_id, self._found_at = new_id, time.monotonic()
+            self._max_id = new_id
+            self._found_at = time.monotonic()
         elif interval >= _IDLE_SERVER_INTERVAL:
             time.sleep(interval)  # The statement ended with a check, and the next one begins with a check.
         return new_id is not None
