@@ -96,9 +96,12 @@ def with_current_trace(message: Message, user_headers: Mapping[str, str]) -> Mes
     _PROPAGATOR.inject(trace_headers)
     if not trace_headers or any(name.lower() == "traceparent" for name in user_headers):
         return message
+
     stored_headers = json.loads(message.headers) if message.headers else {}
     headers = json.dumps({**trace_headers, **stored_headers}, ensure_ascii=False, separators=(",", ":"))
-    return message._replace(headers=headers) if len(headers.encode()) <= MAX_HEADERS_BYTES else message
+    if len(headers.encode()) > MAX_HEADERS_BYTES:
+        return message
+    return message._replace(headers=headers)
 
 
 def _extract_context(headers: Mapping[str, str]) -> Context:
@@ -131,8 +134,10 @@ def start_process_span(scheme: str, consumer: str, events: Sequence[ReceivedEven
     traces of the events.
     """
     sources = {event.source for event in events}
-    name, attributes = _name_and_attributes("process", scheme, sources.pop() if len(sources) == 1 else None)
+    common_source = sources.pop() if len(sources) == 1 else None
+    name, attributes = _name_and_attributes("process", scheme, common_source)
     attributes["messaging.consumer.group.name"] = consumer
+
     if len(events) == 1:
         attributes["messaging.message.id"] = events[0].id
         parent = _extract_context(events[0].headers)
@@ -141,7 +146,8 @@ def start_process_span(scheme: str, consumer: str, events: Sequence[ReceivedEven
         attributes["messaging.batch.message_count"] = len(events)
         parent = Context()
         producers = (_span_context(_extract_context(event.headers)) for event in events)
-        linked = [*islice((producer for producer in producers if producer.trace_flags.sampled), MAX_LINKS)]
+        sampled = (producer for producer in producers if producer.trace_flags.sampled)
+        linked = list(islice(sampled, MAX_LINKS))
 
     links = [Link(span_context) for span_context in linked if span_context.is_valid]
     return tracer().start_as_current_span(name, parent, SpanKind.CONSUMER, attributes, links)
@@ -162,39 +168,51 @@ class SendSpans:
         self._scheme = scheme
         self._monotonic = monotonic
         self._reset_at = monotonic()
-        self._event_spans_left = self._batch_spans_left = self._links_left = self._searched_events_left = 0
+        self._event_spans_left = 0
+        self._batch_spans_left = 0
+        self._links_left = 0
+        self._searched_events_left = 0
         self._has_warned = False
 
     def record(self, messages: Sequence[Message], outcomes: Sequence[Outcome], start_ns: int) -> None:
         """Record spans for a batch that started at `start_ns` (`time.time_ns()`) and has just finished."""
-        if (now := self._monotonic()) >= self._reset_at:
+        now = self._monotonic()
+        if now >= self._reset_at:
             self._reset_at = now + 1
-            self._event_spans_left, self._batch_spans_left = MAX_EVENT_SPANS, MAX_BATCH_SPANS
-            self._links_left, self._searched_events_left = MAX_LINKS, _MAX_SEARCHED_EVENTS
+            self._event_spans_left = MAX_EVENT_SPANS
+            self._batch_spans_left = MAX_BATCH_SPANS
+            self._links_left = MAX_LINKS
+            self._searched_events_left = _MAX_SEARCHED_EVENTS
 
         try:
             self._record(messages, outcomes, (start_ns, time.time_ns()))
         except Exception:  # An error in the user's sampler or span processor must not stop the relay.
-            log.log(logging.DEBUG if self._has_warned else logging.WARNING, "failed to record spans", exc_info=True)
+            level = logging.DEBUG if self._has_warned else logging.WARNING
+            log.log(level, "failed to record spans", exc_info=True)
             self._has_warned = True
 
     def _record(self, messages: Sequence[Message], outcomes: Sequence[Outcome], times: tuple[int, int]) -> None:
         # A sampled message can get its own span and a link from the batch span. Find enough messages for both uses.
-        limit = max(self._event_spans_left, self._links_left if self._batch_spans_left else 0)
-        sampled = [*islice(_find_sampled(messages[: self._searched_events_left], outcomes), limit)]
+        usable_links = self._links_left if self._batch_spans_left else 0
+        limit = max(self._event_spans_left, usable_links)
+        searched = messages[: self._searched_events_left]
+        sampled = list(islice(_find_sampled(searched, outcomes), limit))
         self._searched_events_left = max(0, self._searched_events_left - len(messages))
+
         for message, outcome, context in sampled[: self._event_spans_left]:
             self._event_spans_left -= 1
-            self._emit([message], self._message_attributes(message, outcome), context, [], outcome, times)
+            attributes = self._message_attributes(message, outcome)
+            self._emit([message], attributes, parent=context, links=[], outcome=outcome, times=times)
 
         if self._batch_spans_left and messages:
             links = [Link(_span_context(context)) for _, _, context in sampled[: self._links_left]]
             self._batch_spans_left -= 1
             self._links_left -= len(links)
-            batch_outcome = next((outcome for outcome in outcomes if type(outcome) is not Confirmed), outcomes[0])
-            self._emit(
-                messages, {"messaging.batch.message_count": len(messages)}, Context(), links, batch_outcome, times
-            )
+
+            failures = (outcome for outcome in outcomes if type(outcome) is not Confirmed)
+            batch_outcome = next(failures, outcomes[0])
+            attributes = {"messaging.batch.message_count": len(messages)}
+            self._emit(messages, attributes, parent=Context(), links=links, outcome=batch_outcome, times=times)
 
     def _emit(
         self,
@@ -207,7 +225,15 @@ class SendSpans:
     ) -> None:
         name, attributes = _name_and_attributes("send", self._scheme, self._common_destination(messages))
         start_ns, end_ns = times
-        span = tracer().start_span(name, parent, SpanKind.CLIENT, attributes | extra_attributes, links, start_ns)
+
+        span = tracer().start_span(
+            name,
+            context=parent,
+            kind=SpanKind.CLIENT,
+            attributes=attributes | extra_attributes,
+            links=links,
+            start_time=start_ns,
+        )
         if not isinstance(outcome, Confirmed):
             mark_failed(span, type(outcome).__name__.lower(), outcome.reason)
         span.end(end_ns)
@@ -219,8 +245,12 @@ class SendSpans:
             return None
         if self._scheme != "amqp":
             return names.pop()
+
         keys = {message.event_type if message.routing_key is None else message.routing_key for message in messages}
-        return ":".join(filter(None, [*names, *(keys if len(keys) == 1 else ())])) or "amq.default"
+        parts = list(names)
+        if len(keys) == 1:
+            parts.append(keys.pop())
+        return ":".join(part for part in parts if part) or "amq.default"
 
     def _message_attributes(self, message: Message, outcome: Outcome) -> Attributes:
         attributes: Attributes = {"messaging.message.id": message.event_id}
