@@ -83,6 +83,7 @@ def create_archive(connection: Connection) -> None:
     """Create the archive tables in the outbox's schema. If they exist, the CREATE privilege is not needed."""
     if all(has_table(connection, table) for table in archive_metadata.tables):
         return
+
     with use_schema(connection, choose_schema(connection, "outbox")):
         for statement in read_script(dialect_of(connection), "archive", revision=1):
             connection.exec_driver_sql(statement)
@@ -102,6 +103,7 @@ def copy_to_archive(connection: Connection, ids: Sequence[int]) -> None:
             f" SELECT {source_columns}, {dialect.now} FROM pillarbox_event e WHERE {condition}"
             + dialect.on_conflict_ignore("pillarbox_archive.event_id")
         )
+
         insert = "INSERT INTO pillarbox_archive_delivery"
         skip_archived = dialect.on_conflict_ignore("pillarbox_archive_delivery.event_id")
         connection.exec_driver_sql(
@@ -110,6 +112,7 @@ def copy_to_archive(connection: Connection, ids: Sequence[int]) -> None:
             f" r.broker_offset FROM pillarbox_event e JOIN pillarbox_receipt r{dialect.force_index()} ON r.id = e.id"
             f" WHERE {condition}{skip_archived}"
         )
+
         event_id = "(SELECT e.event_id FROM pillarbox_event e WHERE e.id = t.id)"
         for query in _select_failed(connection, chunk, f"{event_id}, t.destination_no, t.state, t.error_at, t.error"):
             connection.exec_driver_sql(f"{insert} ({_DELIVERY_COLUMNS}, error) {query}{skip_archived}")
@@ -131,9 +134,14 @@ def load_for_archive(connection: Connection, ids: Sequence[int]) -> list[Archive
         deliveries = _load_deliveries(connection, chunk)
         rows = connection.execute(select(outbox_event).where(outbox_event.c.id.in_(chunk)).order_by(outbox_event.c.id))
         for row in rows:
-            recorded_at = clock.aware(row.recorded_at)
-            outcomes = sorted(deliveries[row.id])
-            events.append(ArchivedEvent(row.id, _to_message(row), row.more_destinations, recorded_at, outcomes))
+            event = ArchivedEvent(
+                id=row.id,
+                message=_to_message(row),
+                more_destinations=row.more_destinations,
+                recorded_at=clock.aware(row.recorded_at),
+                deliveries=sorted(deliveries[row.id]),
+            )
+            events.append(event)
 
     return events
 
@@ -142,23 +150,35 @@ def _load_deliveries(connection: Connection, ids: Sequence[int]) -> dict[int, li
     deliveries: dict[int, list[ArchivedDelivery]] = defaultdict(list)
     receipts = with_index(select(outbox_receipt), outbox_receipt).where(outbox_receipt.c.id.in_(ids))
     for row in connection.execute(receipts):
-        sent_at = clock.aware(row.sent_at)
-        partition = row.broker_partition
-        offset = row.broker_offset
-        deliveries[row.id].append(
-            ArchivedDelivery(row.destination_no, "SENT", sent_at, row.relay, partition, offset, None)
+        delivery = ArchivedDelivery(
+            destination_no=row.destination_no,
+            state="SENT",
+            ended_at=clock.aware(row.sent_at),
+            relay=row.relay,
+            broker_partition=row.broker_partition,
+            broker_offset=row.broker_offset,
+            error=None,
         )
+        deliveries[row.id].append(delivery)
 
     names = ("id", "destination_no", "state", "error_at", "error")
     for query in _select_failed(connection, ids, ", ".join(names)):
         for row in connection.execute(text(query).columns(*outbox_parked.c[names])):
-            deliveries[row.id].append(
-                ArchivedDelivery(row.destination_no, row.state, clock.aware(row.error_at), None, None, None, row.error)
+            delivery = ArchivedDelivery(
+                destination_no=row.destination_no,
+                state=row.state,
+                ended_at=clock.aware(row.error_at),
+                relay=None,
+                broker_partition=None,
+                broker_offset=None,
+                error=row.error,
             )
+            deliveries[row.id].append(delivery)
 
     return deliveries
 
 
 def _to_message(row: Any) -> Message:
     fields = {**row._mapping, "key": row.event_key, "occurred_at": clock.aware(row.occurred_at)}
-    return Message._make(fields[name] for name in Message._fields)._replace(payload=bytes(row.payload))
+    message = Message._make(fields[name] for name in Message._fields)
+    return message._replace(payload=bytes(row.payload))

@@ -69,6 +69,7 @@ class BackgroundPruner:
         """Prune until the `with` block ends. The CPU time of pruning is charged to ``budget``."""
         self._budget = budget
         log.info("pruning is enabled: published events are deleted after %s", age(self._settings.keep.sent))
+
         stopping = threading.Event()
         thread = create_thread(
             target=self._run, args=(is_leader, stats, stopping), name="pillarbox-pruner", daemon=True
@@ -95,6 +96,7 @@ class BackgroundPruner:
             Transactions(engine, tries=2).write(prune_journal)
         except DatabaseError as error:
             log.warning("old statistics cannot be pruned: %s", error)
+
         self._prune_and_report(engine, lambda: True, stats, stopping)
 
     def _prune_and_report(
@@ -128,29 +130,45 @@ class BackgroundPruner:
         # All runs of a day share one entry in the audit log. Otherwise they would crowd out the operators' entries.
         keep = self._settings.keep.sent
         action = Action(
-            "prune", f"older than {age(keep)}", self._relay_id, "retention", f"prune-{datetime.now(UTC):%F}-{keep:g}"
+            name="prune",
+            subject=f"older than {age(keep)}",
+            by=self._relay_id,
+            reason="retention",
+            id=f"prune-{datetime.now(UTC):%F}-{keep:g}",
         )
+
         with closing(Pruner(engine, self._settings, exclusive=False, action=action)) as pruner:
             while is_leader():
                 with self._budget.charging():
                     step = pruner.step()
 
                 stats.pruned += step.removed
-                if step.finished or stopping.wait(max(step.pause, self._budget.pause_seconds())):
+                if step.finished:
+                    return
+
+                pause = max(step.pause, self._budget.pause_seconds())
+                if stopping.wait(pause):
                     return
 
     def _has_old_event(self, connection: Connection) -> bool:
-        """Check with one query whether a run is worthwhile. A time in the future comes from a wrong clock."""
+        """Check with one query whether a run is worthwhile."""
         keep = self._settings.keep
         rows = fetch(
             connection, f"SELECT {clock.age(connection, 'recorded_at')} FROM pillarbox_event ORDER BY id LIMIT 2"
         )
-        return len(rows) == 2 and not 0 <= rows[0][0] < min(keep.sent, keep.sent if keep.dead is None else keep.dead)
+        if len(rows) < 2:
+            return False  # The newest event is never deleted.
+
+        (oldest_age,) = rows[0]
+        shortest_period = keep.sent if keep.dead is None else min(keep.sent, keep.dead)
+        is_recent = 0 <= oldest_age < shortest_period  # A negative age comes from a wrong clock.
+        return not is_recent
 
     def _report(self, engine: Engine, error: str) -> None:
         """Log a new error, and store it or its absence for `pillarbox status`."""
         if error:
             log.error("old events cannot be pruned, but publishing continues: %s", error)
+
         # If this write fails too, the next run repeats it. The relay's loop reports database outages.
         with suppress(DatabaseError):
             record = partial(record_retention, keep=self._settings.keep.sent, error=error)

@@ -100,7 +100,8 @@ def check_keep(keep: float, outbox_keep: float, reader: TopicReader | None = Non
         topics: The topics to check.
     """
     fix = "Pass a longer --keep. If you accept that such events are processed twice, pass --force."
-    if keep <= (window := max(OLD_EVENT_DAYS * DAY, outbox_keep)):
+    window = max(OLD_EVENT_DAYS * DAY, outbox_keep)
+    if keep <= window:
         raise ConfigError(
             f"Inbox records would be kept for {age(keep)}, but an event may be delivered again for {age(window)}.",
             fix=fix,
@@ -157,7 +158,8 @@ class InboxPruner:
         self.effects_removed = 0
         self._settings = settings
         self._database = Transactions(engine, tries=2)
-        self._throttle = Throttle(batch=settings.batch, rate=0.0 if dry_run else settings.rate, share=settings.share)
+        rate = 0.0 if dry_run else settings.rate
+        self._throttle = Throttle(batch=settings.batch, rate=rate, share=settings.share)
         self._dry_run = dry_run
         self._consumer = settings.consumer
         self.position = after
@@ -181,6 +183,7 @@ class InboxPruner:
         except DatabaseBusyError as error:
             log.info("the database is busy, pausing: %s", error.message)
             return StepResult(0, self._throttle.record_conflict())
+
         pause = self._throttle.record_batch(removed, time.monotonic() - started_at)
         return StepResult(removed, pause, self._finished)
 
@@ -213,7 +216,9 @@ class InboxPruner:
 
     @cached_property
     def _outbox_tables(self) -> list[str]:
-        return [] if self._settings.force else inbox_selection.find_outbox_tables(self._database)
+        if self._settings.force:
+            return []
+        return inbox_selection.find_outbox_tables(self._database)
 
     def _find_expired(self, connection: Connection, consumer: str) -> tuple[list[str], str | None]:
         """Return up to one batch of expired event IDs, and the ID after which to continue (None at the end)."""
@@ -221,6 +226,7 @@ class InboxPruner:
         batch_size = self._throttle.batch
         start = inbox_selection.BEFORE_BUSINESS_KEYS if with_keys else inbox_selection.AFTER_BUSINESS_KEYS
         after = self.position or start
+
         for _ in range(_PAGES_PER_STEP):
             page = inbox_selection.read_page(connection, consumer, after, self._settings.keep)
             self.scanned += page.size
@@ -256,6 +262,7 @@ class InboxPruner:
         self._consumer = None
         if self._settings.consumer is None:
             self._consumer = self._database.read(partial(inbox_selection.next_consumer, after=current))
+
         self._records_finished = self._consumer is None
         # A run for a single consumer has already deleted its external effects, so the run ends here.
         self._finished = self._settings.consumer is not None
@@ -298,10 +305,14 @@ def delete_history(connection: Connection, keep: float, limit: int) -> int:
     # Without its repair, the inbox record of a discarded event would look like that of a handled event.
     is_needed = is_parked | ((replay.action == "discard") & has_record)
 
-    expiries = (replay.seq, (replay.acted_at < cutoff) & ~is_needed), (erasure.event_id, erasure.erased_at < cutoff)
+    expiries = [
+        (replay.seq, (replay.acted_at < cutoff) & ~is_needed),
+        (erasure.event_id, erasure.erased_at < cutoff),
+    ]
     for key, is_expired in expiries:
         expired = with_index(select(key).where(is_expired), key.table, f"{key.table.name}_time")
-        if keys := connection.scalars(expired.limit(limit)).all():
+        keys = connection.scalars(expired.limit(limit)).all()
+        if keys:
             connection.execute(delete(key.table).where(key.in_(keys)))
             return len(keys)
 

@@ -22,7 +22,8 @@ def claim_scan(connection: Connection, consumer: str) -> str | None:
     """Claim the consumer's scan and return its position, or return None if it is not due. This needs no transaction."""
     now = clock.now(connection)
     select_position = "SELECT after_event_id FROM pillarbox_inbox_pruning WHERE consumer = ?"
-    if (position := execute(connection, select_position, consumer).scalar()) is None:
+    position = execute(connection, select_position, consumer).scalar()
+    if position is None:
         sql = (
             f"INSERT INTO pillarbox_inbox_pruning (consumer, due_at, after_event_id, problem) VALUES (?, {now}, '', '')"
         )
@@ -33,7 +34,10 @@ def claim_scan(connection: Connection, consumer: str) -> str | None:
         f"UPDATE pillarbox_inbox_pruning SET due_at = {clock.after(connection, str(CLAIM_SECONDS))}"
         f" WHERE consumer = ? AND (due_at <= {now} OR {clock_was_set_back})"
     )
-    return (position or "") if execute(connection, sql, consumer).rowcount else None
+    claimed_rows = execute(connection, sql, consumer).rowcount
+    if not claimed_rows:
+        return None
+    return position or ""
 
 
 def save_position(connection: Connection, consumer: str, position: str, pause: float) -> None:

@@ -56,12 +56,14 @@ def find_outbox_tables(database: Transactions) -> list[str]:
     """Return the event tables, with any prefix, that the user may read in the inbox's schema."""
     readable = []
     for name in database.read(lambda connection: inspect(connection).get_table_names()):
-        if strip_prefix(name) == "pillarbox_event":
-            try:
-                database.read(partial(_check_readable, name=name))
-                readable.append(name)
-            except AccessDeniedError:
-                log.debug("cannot read %s, so it counts as an outbox in another database", name)
+        if strip_prefix(name) != "pillarbox_event":
+            continue
+
+        try:
+            database.read(partial(_check_readable, name=name))
+            readable.append(name)
+        except AccessDeniedError:
+            log.debug("cannot read %s, so it counts as an outbox in another database", name)
 
     return readable
 
@@ -79,10 +81,13 @@ def without_stored_events(connection: Connection, event_ids: Sequence[str], outb
     parked = select(inbox_parked.c.event_id, inbox_parked.c.state).where(inbox_parked.c.event_id.in_(event_ids))
     stored = set(connection.scalars(with_index(parked, inbox_parked, "pillarbox_inbox_parked_event")))
 
-    event_id = column("event_id", String)
-    ascii_ids = [*filter(str.isascii, event_ids)]  # MySQL cannot compare an outbox's IDs with other text.
-    for name in outboxes if ascii_ids else ():
-        stored.update(connection.scalars(select(event_id).select_from(table(name)).where(event_id.in_(ascii_ids))))
+    # MySQL cannot compare an outbox's IDs with text that is not ASCII.
+    ascii_ids = [candidate for candidate in event_ids if candidate.isascii()]
+    if ascii_ids:
+        event_id = column("event_id", String)
+        for name in outboxes:
+            query = select(event_id).select_from(table(name)).where(event_id.in_(ascii_ids))
+            stored.update(connection.scalars(query))
 
     return [candidate for candidate in event_ids if candidate not in stored]
 
@@ -98,10 +103,11 @@ def find_effects_of(connection: Connection, consumer: str, event_ids: Sequence[s
     is_old = effect.started_at < text(clock.after(connection, str(-_RECENT_EFFECT_SECONDS)))
     query = select(*effect["effect_id", "consumer", "event_id", "state"]).where(is_old | (effect.consumer == consumer))
     query = with_index(query, inbox_effect, "pillarbox_inbox_effect_event")
-    if not (rows := connection.execute(query.where(effect.event_id.in_(event_ids))).all()):
+    rows = connection.execute(query.where(effect.event_id.in_(event_ids))).all()
+    if not rows:
         return []
 
-    others = {*iter_consumers(connection)} - {consumer}
+    others = set(iter_consumers(connection)) - {consumer}
     still_recorded = set[str]()
     for name in others:
         # The subquery looks up one primary key. With a list of IDs, PostgreSQL may read all of a consumer's records.
@@ -111,11 +117,12 @@ def find_effects_of(connection: Connection, consumer: str, event_ids: Sequence[s
         recorded = recorded.where(records.scalar_subquery() > 0)
         still_recorded.update(connection.scalars(with_index(recorded, inbox_effect, "pillarbox_inbox_effect_event")))
 
-    return [
-        effect_id
-        for effect_id, name, event_id, state in rows
-        if state == "done" and (name == consumer or (name not in others and event_id not in still_recorded))
-    ]
+    obsolete_ids = []
+    for effect_id, name, event_id, state in rows:
+        may_belong_to_others = name in others or event_id in still_recorded
+        if state == "done" and (name == consumer or not may_belong_to_others):
+            obsolete_ids.append(effect_id)
+    return obsolete_ids
 
 
 def iter_consumers(connection: Connection) -> Iterator[str]:

@@ -53,7 +53,8 @@ class _SessionLock:
     def try_acquire(self) -> bool:
         if self._connection is not None:
             try:
-                if fetch(self._connection, self._queries.is_held)[0][0]:
+                is_held = fetch(self._connection, self._queries.is_held)[0][0]
+                if is_held:
                     return True
             except exc.DBAPIError as error:
                 if not error.connection_invalidated:
@@ -80,7 +81,8 @@ class _SessionLock:
         if self._connection is None:
             return
 
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         try:
             # Release the lock explicitly, because the server may take a moment to notice the disconnect.
             fetch(connection, self._queries.release)

@@ -37,7 +37,11 @@ class RetentionPeriods:
     dead: float | None = None
 
     def __post_init__(self) -> None:
-        for period in (self.sent,) if self.dead is None else (self.sent, self.dead):
+        periods = [self.sent]
+        if self.dead is not None:
+            periods.append(self.dead)
+
+        for period in periods:
             # False equals 0, so it would delete everything at once instead of turning pruning off.
             if isinstance(period, bool) or not isinstance(period, int | float) or not isfinite(period):
                 raise ConfigError(
@@ -45,7 +49,7 @@ class RetentionPeriods:
                     fix="Pass a number such as 30 * 86_400. For a relay that deletes nothing, pass retention=None.",
                 )
 
-        if self.sent < 0 or (self.dead is not None and self.dead < 0):
+        if min(periods) < 0:
             raise ConfigError(f"Retention periods must not be negative, got sent={self.sent} and dead={self.dead}.")
 
 

@@ -177,6 +177,7 @@ class Pruner:
         removed, next_after = self._phases[0](scope, self._after_row_id)
         self.removed += removed
         faultpoints.reach("prune.after-batch")
+
         self._after_row_id = next_after or 0
         if next_after is None:
             del self._phases[0]
@@ -192,10 +193,13 @@ class Pruner:
         if self._must_create_archive:
             self._database.write(create_archive)
             self._must_create_archive = False
+
         scope = self._database.read(partial(read_scope, keep=self._settings.keep))
-        self._scope, self._after_row_id = scope, 0
+        self._scope = scope
+        self._after_row_id = 0
         self._phases = [self._prune_sent]
-        self._phases += [partial(self._prune_dead, state) for state in scope.expiring_states]
+        for state in scope.expiring_states:
+            self._phases.append(partial(self._prune_dead, state))
         return scope
 
     def _end_run(self) -> None:
@@ -246,9 +250,10 @@ class Pruner:
         prunable = find_prunable_sent(connection, candidates, scope, lock=True)
         ids, next_after = _limit_bytes(prunable.events, next_after)
         receipts = {event.id: event.destinations for event in prunable.events[: len(ids)]}
-        receipts |= {
-            row_id: count for row_id, count in prunable.dangling.items() if next_after is None or row_id <= next_after
-        }
+        for row_id, count in prunable.dangling.items():
+            if next_after is None or row_id <= next_after:
+                receipts[row_id] = count
+
         if self._settings.archive == ARCHIVE_TO_TABLE:
             copy_to_archive(connection, ids)
 
@@ -263,7 +268,10 @@ class Pruner:
     def _prune_dead(self, state: str, scope: PruneScope, after: int) -> _BatchResult:
         limit = self._throttle.batch
         rows = self._database.read(lambda connection: scan_dead_letters(connection, state, after, scope, limit))
-        next_after = rows[-1][0] if len(rows) >= limit else None
+        next_after: int | None = None
+        if len(rows) >= limit:
+            next_after, _ = rows[-1]
+
         ids = sorted({row_id for row_id, is_expired in rows if is_expired})
         if not ids:
             return 0, next_after
@@ -320,6 +328,7 @@ class Pruner:
         if not (self._settings.minimal_row_image and dialect_of(connection).has_binary_log):
             yield
             return
+
         connection.exec_driver_sql("SET SESSION binlog_row_image = 'MINIMAL'")
         try:
             yield
@@ -340,6 +349,7 @@ def prune_messages(
     removed = 0
     started_at = time.monotonic()
     cpu_before = time.thread_time()
+
     for count in prune(settings.keep.sent, settings.batch):
         removed += count
         budget.charge(time.thread_time() - cpu_before)
@@ -360,5 +370,8 @@ def record_retention(connection: Connection, keep: float, error: str = "") -> No
 
 def _limit_bytes(events: Sequence[EventRow], next_after: int | None) -> tuple[list[int], int | None]:
     """Return the row IDs of the leading events that fit into MAX_BYTES, and the row ID after which to continue."""
-    ids = [event.id for event in events[: count_within_bytes([event.size for event in events], MAX_BYTES)]]
-    return ids, next_after if len(ids) == len(events) else ids[-1]
+    count = count_within_bytes([event.size for event in events], MAX_BYTES)
+    ids = [event.id for event in events[:count]]
+    if count < len(events):
+        return ids, ids[-1]
+    return ids, next_after

@@ -45,7 +45,8 @@ def read_oldest_message_age(
         return min(age, time.time())
 
     if broker.adapter.oldest_message_age:
-        return max(at_least, float(broker.load("oldest_message_age")(sources, timeout=_TIMEOUT)))
+        read_age = broker.load("oldest_message_age")
+        return max(at_least, float(read_age(sources, timeout=_TIMEOUT)))
 
     return max(at_least, _read_age_in_queues(broker, consumer, sources, received_ages))
 
@@ -58,17 +59,23 @@ def has_older_messages(reader: TopicReader, topic: str, age: float) -> bool:
         recent = reader.offsets(topic, cutoff)
     except SourceMissingError:
         return False
+
     return any(offsets and recent[number].start > offsets.start for number, offsets in stored.items())
 
 
 def _read_age_in_queues(
     broker: ResolvedBroker, consumer: str, queues: Sequence[str], received_ages: Mapping[str, float]
 ) -> float:
-    """A queue keeps a duplicate for as long as its consumer is stopped. It delivers the oldest messages first."""
-    report = broker.load("subscriptions")((), [(consumer, queue) for queue in queues], timeout=_TIMEOUT)
+    """Return the age of the oldest message in the queues, or raise BrokerUnavailableError if it is unknown.
+
+    A queue keeps a duplicate for as long as its consumer is stopped. It delivers the oldest messages first.
+    """
+    read_subscriptions = broker.load("subscriptions")
+    report = read_subscriptions((), [(consumer, queue) for queue in queues], timeout=_TIMEOUT)
     waiting = {item.source: item.waiting for item in report.subscriptions if item.consumer in (consumer, "")}
     for queue in queues:
-        if queue not in waiting or (waiting[queue] and queue not in received_ages):
+        is_age_unknown = queue not in waiting or (waiting[queue] and queue not in received_ages)
+        if is_age_unknown:
             raise BrokerUnavailableError(
                 f"The queue {queue!r} may have messages of an unknown age. {report.problem}".strip(),
                 fix="Let the consumer empty the queue. It then tries again.",
