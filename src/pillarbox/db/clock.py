@@ -47,7 +47,8 @@ def is_leased(connection: Connection, until: str) -> str:
     A lease also counts as expired if its remaining time is longer than the whole lease. That happens only if the clock
     was set back, and a running process corrects it with its next renewal.
     """
-    return f"({until} > {now(connection)} AND {until} <= {after(connection, f'lease_ms / 1000.0 + {TOLERANCE}')})"
+    latest_expiry = after(connection, f"lease_ms / 1000.0 + {TOLERANCE}")
+    return f"({until} > {now(connection)} AND {until} <= {latest_expiry})"
 
 
 def read(connection: Connection) -> datetime:
@@ -65,4 +66,6 @@ def later_than(connection: Connection, column: Column[Any], *conditions: ColumnE
 
 def aware(timestamp: datetime) -> datetime:
     """Return a stored timestamp as a timezone-aware value in UTC. The MySQL and SQLite drivers return naive values."""
-    return timestamp.replace(tzinfo=UTC) if timestamp.tzinfo is None else timestamp.astimezone(UTC)
+    if timestamp.tzinfo is None:
+        return timestamp.replace(tzinfo=UTC)
+    return timestamp.astimezone(UTC)

@@ -28,8 +28,14 @@ class ExpiryWatch:
     def seconds_unchanged(self, lease: Hashable, renewed_at: object, now: float) -> float:
         """Return for how long a lease has had the stored time ``renewed_at``, which the caller has just read."""
         seen = self._first_seen.get(lease)
-        if seen is None or seen[0] != renewed_at:
-            if len(self._first_seen) >= _MAX_LEASES:
-                del self._first_seen[next(iter(self._first_seen))]
-            seen = self._first_seen[lease] = (renewed_at, now)
-        return now - seen[1]
+        if seen is not None:
+            seen_renewal, first_seen_at = seen
+            if seen_renewal == renewed_at:
+                return now - first_seen_at
+
+        if len(self._first_seen) >= _MAX_LEASES:
+            oldest_lease = next(iter(self._first_seen))
+            del self._first_seen[oldest_lease]
+
+        self._first_seen[lease] = (renewed_at, now)
+        return 0.0

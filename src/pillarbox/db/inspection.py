@@ -52,17 +52,23 @@ def is_inbox_only(connection: Connection) -> bool:
     naming = naming_of(connection)
     if naming.name(outbox_meta.name) != outbox_meta.name or has_table(connection, outbox_meta.name):
         return False
+
     tables = inspect(connection).get_table_names(schema=naming.schema or None)
-    return inbox_event.name in tables and not any(
-        strip_prefix(name) in ("pillarbox_meta", "pillarbox_ready") for name in tables
-    )
+    if inbox_event.name not in tables:
+        return False
+
+    has_outbox = any(strip_prefix(name) in ("pillarbox_meta", "pillarbox_ready") for name in tables)
+    return not has_outbox
 
 
 def check_installation(connection: Connection) -> bool:
     """Call `check_schema` for the outbox, or for the inbox if there is no outbox. Return True if there is an outbox."""
-    has_outbox = not is_inbox_only(connection)
-    check_schema(connection, "outbox" if has_outbox else "inbox")
-    return has_outbox
+    if is_inbox_only(connection):
+        check_schema(connection, "inbox")
+        return False
+
+    check_schema(connection, "outbox")
+    return True
 
 
 def columns(connection: Connection, table: str) -> set[str]:
@@ -105,20 +111,27 @@ def detect_capabilities(connection: Connection) -> Capabilities:
     """Query the server's version. Raise InvalidUrlError (PB-002) if Pillarbox does not support it."""
     dialect = dialect_of(connection)
     version = str(connection.exec_driver_sql(dialect.version_query).scalar_one())
-    return capabilities_for("MariaDB" if "mariadb" in version.lower() else _SERVER_NAMES[dialect.name], version)
+    if "mariadb" in version.lower():
+        return capabilities_for("MariaDB", version)
+    return capabilities_for(_SERVER_NAMES[dialect.name], version)
 
 
 def capabilities_for(server: ServerName, version_text: str) -> Capabilities:
     """Parse a server's version string. Raise InvalidUrlError (PB-002) if the version is too old."""
     # For compatibility with old replication clients, MariaDB may report "5.5.5-10.11.6-MariaDB".
     match = re.match(r"\d+(?:\.\d+)*", version_text.removeprefix("5.5.5-"))
-    version = tuple(map(int, match.group().split("."))) if match else ()
+    version: tuple[int, ...] = ()
+    if match:
+        version = tuple(int(number) for number in match.group().split("."))
+
     if version < _MIN_VERSION[server]:
         minimum = ".".join(map(str, _MIN_VERSION[server]))
         raise InvalidUrlError(
             f"{server} {version_text} is too old. Pillarbox needs {minimum} or newer.", fix="Use a newer server."
         )
-    return Capabilities(server, version, server in _SKIP_LOCKED_SINCE and version >= _SKIP_LOCKED_SINCE[server])
+
+    skip_locked = server in _SKIP_LOCKED_SINCE and version >= _SKIP_LOCKED_SINCE[server]
+    return Capabilities(server, version, skip_locked)
 
 
 def check_server(connection: Connection) -> Capabilities:
@@ -136,6 +149,7 @@ def check_server(connection: Connection) -> Capabilities:
             f"A relay needs the isolation level READ COMMITTED, but its engine uses {level}.",
             fix="Use create_own_engine(url).",
         )
+
     check_schema(connection)
     return detect_capabilities(connection)
 
@@ -191,7 +205,10 @@ def check_schema(connection: Connection, part: str = "outbox", naming: Naming | 
     url = mask_database_url(connection.engine.url)
     naming = naming or naming_of(connection)
     table = inbox_event.name if part == "inbox" else outbox_meta.name
-    full_name = f"{naming.schema}.{naming.name(table)}" if naming.schema else naming.name(table)
+    full_name = naming.name(table)
+    if naming.schema:
+        full_name = f"{naming.schema}.{full_name}"
+
     if not has_table(connection, table, naming):
         if schemas := find_schemas_outside_search_path(connection, table, naming):
             raise TablesMissingError(
@@ -202,14 +219,15 @@ def check_schema(connection: Connection, part: str = "outbox", naming: Naming | 
 
         raise TablesMissingError(f"{url} has no table {full_name}.", fix=_format_install_advice(part, naming))
 
-    check_row_security(connection, (inbox_metadata if part == "inbox" else outbox_metadata).tables, naming)
     if part == "inbox":
+        check_row_security(connection, inbox_metadata.tables, naming)
         return
 
+    check_row_security(connection, outbox_metadata.tables, naming)
+
     # This query must work with every schema version, so it selects only this column.
-    version = connection.scalar(
-        text(naming.with_schema(connection.dialect)("SELECT schema_version FROM pillarbox_meta"))
-    )
+    qualify = naming.with_schema(connection.dialect)
+    version = connection.scalar(text(qualify("SELECT schema_version FROM pillarbox_meta")))
     if version is None:
         check_row_security(connection, [table], naming, include_tables_with_policies=True)
         raise TablesMissingError(
@@ -225,8 +243,13 @@ def check_schema(connection: Connection, part: str = "outbox", naming: Naming | 
 def _format_install_advice(part: str, naming: Naming) -> str:
     if naming.schema:
         return f"Call install(engine, schema={naming.schema!r}), or run `pillarbox init` for that schema."
-    options = "--part inbox " if part == "inbox" else ""
-    options += f"--table-prefix {naming.prefix} " if naming.prefix and part != "inbox" else ""
+
+    options = ""
+    if part == "inbox":
+        options = "--part inbox "
+    elif naming.prefix:
+        options = f"--table-prefix {naming.prefix} "
+
     return (
         "In Django, run `manage.py migrate`. With Alembic, call tables(target_metadata) in env.py, and autogenerate a"
         f" migration. Otherwise, run `pillarbox init {options}--database URL`."
@@ -236,6 +259,7 @@ def _format_install_advice(part: str, naming: Naming) -> str:
 def find_schemas_outside_search_path(connection: Connection, table: str, naming: Naming) -> list[str]:
     if dialect_of(connection) is not POSTGRES or naming.schema:
         return []
+
     query = text(
         "SELECT n.nspname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace"
         " WHERE c.relname = :name AND c.relkind IN ('r', 'p') ORDER BY n.nspname LIMIT 5"
@@ -257,9 +281,10 @@ def check_row_security(
 
     qualify = naming.with_schema(connection.dialect)
     parameters = {"tables": [qualify(table) for table in tables], "blame_policies": include_tables_with_policies}
-    if rows := connection.execute(text(_TABLES_WITH_HIDDEN_ROWS), parameters).all():
-        names = ", ".join(row[0] for row in rows)
-        user = rows[0][1]
+    rows = connection.execute(text(_TABLES_WITH_HIDDEN_ROWS), parameters).all()
+    if rows:
+        names = ", ".join(name for name, _ in rows)
+        _, user = rows[0]
         raise AccessDeniedError(
             f"Row level security hides the rows of {names} from the user {user}.",
             fix="Run `ALTER TABLE … DISABLE ROW LEVEL SECURITY`, or "
@@ -279,7 +304,11 @@ def read_sequence(connection: Connection, naming: Naming = PLAIN) -> tuple[str, 
         " WHERE seqrelid = to_regclass(pg_get_serial_sequence('pillarbox_event', 'id'))"
     )
     row = connection.execute(text(naming(sql))).first()
-    return None if row is None else (row[0], row[1])
+    if row is None:
+        return None
+
+    name, cache = row
+    return name, cache
 
 
 def check_id_allocation(connection: Connection, naming: Naming = PLAIN) -> None:

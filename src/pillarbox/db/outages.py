@@ -70,30 +70,42 @@ class OutageTracker:
         with self._lock:
             is_first = self._started_at is None
             if self._started_at is None:
-                self._started_at, self._attempts = now, 0
+                self._started_at = now
+                self._attempts = 0
 
             self._attempts += 1
             self.reason = mask_text(str(error)) or type(error).__name__
             self.cause = "access-denied" if isinstance(error, AccessDeniedError) else cause
             duration = now - self._started_at
+
             # Log at once if the type of error changes during an outage. Otherwise log at most once per
             # REMINDER_INTERVAL, so that a series of short outages does not flood the log.
-            if now >= self._next_reminder_at or (type(error) is not self._logged_error_type and not is_first):
-                self._logged_error_type, self._outage_was_logged = type(error), True
+            has_type_changed = not is_first and type(error) is not self._logged_error_type
+            if now >= self._next_reminder_at or has_type_changed:
+                self._logged_error_type = type(error)
+                self._outage_was_logged = True
                 self._next_reminder_at = now + REMINDER_INTERVAL
+
                 so_far = "" if is_first else f" for {duration:.0f} s, {self._attempts} attempts"
-                unexpected = error if isinstance(error, Exception) and not isinstance(error, PillarboxError) else None
+                unexpected = None
+                if isinstance(error, Exception) and not isinstance(error, PillarboxError):
+                    unexpected = error
                 template = "%s waits for %s%s: %s"
                 self._log.warning(template, self._waiter, self._dependency, so_far, self.reason, exc_info=unexpected)
 
-        return min(max(min_delay, duration if isinstance(error, AccessDeniedError) else duration / 8), MAX_RETRY_DELAY)
+        delay = duration if isinstance(error, AccessDeniedError) else duration / 8
+        return min(max(min_delay, delay), MAX_RETRY_DELAY)
 
     def record_success(self) -> None:
         """End the current outage. If there is none, this is cheap, because it returns without taking the lock."""
         if self._started_at is None:
             return
+
         with self._lock:
             if self._started_at is not None and self._outage_was_logged:
                 duration = self._monotonic() - self._started_at
                 self._log.info("%s: %s is back after %.0f s", self._waiter, self._dependency, duration)
-            self._started_at, self._outage_was_logged, self.reason, self.cause = None, False, "", None
+
+            self._started_at = None
+            self._outage_was_logged = False
+            self.reason, self.cause = "", None  # One statement, because other threads read both without the lock.

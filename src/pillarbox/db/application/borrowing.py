@@ -34,7 +34,6 @@ def create_borrowing_engine(dialect: Dialect, url: URL, get_connection: Callable
         if not initialized.is_set():
             with connection.begin():
                 dialect.initialize(connection)
-
             initialized.set()
 
     return engine

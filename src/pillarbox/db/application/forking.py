@@ -45,7 +45,8 @@ def check_process(connection: Connection) -> None:
 
 
 def _get_opening_process(info: dict[str, Any]) -> int:
-    """Only a connection that was opened before the import has no recorded process."""
+    """Return the ID of the process that opened a connection."""
+    # Only a connection that was opened before the import has no recorded process.
     return int(info.get(_PROCESS_KEY, _IMPORTING_PROCESS))
 
 
@@ -64,9 +65,10 @@ def _replace_inherited(dbapi_connection: object, entry: ConnectionPoolEntry, pro
 
 
 def _forget_idle_connections() -> None:
-    """Act right after a fork, because ``pool_pre_ping`` and ``pool_recycle`` use a connection before its checkout.
+    """Take the parent's idle connections away from the pools of a forked process.
 
-    This does not replace the checkout listener. For example, uWSGI forks without calling Python's hooks.
+    This runs right after a fork, because ``pool_pre_ping`` and ``pool_recycle`` use a connection before its checkout.
+    It does not replace the checkout listener. For example, uWSGI forks without calling Python's hooks.
     """
     for entry in _pool_entries:
         if not entry.in_use and _is_server_connection(entry.dbapi_connection):
@@ -84,6 +86,7 @@ def _forget_connection(entry: ConnectionPoolEntry) -> None:
 
 
 def _is_server_connection(dbapi_connection: object) -> bool:
-    """A pool does not reveal its dialect. Unlike ``type()``, ``__class__`` also works for a tracing library's proxy."""
+    """Return whether a connection's class belongs to a PostgreSQL or MySQL driver."""
+    # A pool does not reveal its dialect. Unlike type(), __class__ also works for a tracing library's proxy.
     modules = [cls.__module__.lower() for cls in dbapi_connection.__class__.__mro__]
     return any(driver in module for module in modules for driver in _SERVER_DRIVERS)

@@ -83,7 +83,12 @@ def is_same_database(engine: Engine, database: Database) -> bool:
         other = sync_engine(database)
         if other is not None and same_engine(other, engine):
             return True
-    return not is_in_memory(engine.url) and _without_driver(make_url(url_of(database))) == _without_driver(engine.url)
+
+    if is_in_memory(engine.url):
+        return False
+
+    url = make_url(url_of(database))
+    return _without_driver(url) == _without_driver(engine.url)
 
 
 def _without_driver(url: URL) -> URL:

@@ -80,7 +80,8 @@ class _PostgresAdapter(PlainConnection):
     def identify_database(self) -> tuple[URL, str]:
         ((user, host, port, database, process_id, identity),) = self.run(self._IDENTIFY).rows
         self._check_for_pooler(int(process_id))
-        return URL.create(self.scheme, user, None, host, int(port), database), identity
+        url = URL.create(self.scheme, username=user, host=host, port=int(port), database=database)
+        return url, identity
 
     def _check_for_pooler(self, server_process_id: int) -> None:
         """Do nothing by default. asyncpg works behind a pooler only if the application has configured it for that."""
@@ -105,21 +106,30 @@ class _PsycopgAdapter(_PostgresAdapter):
     def require_transaction(self) -> None:
         if self.connection.closed:
             raise SessionClosedError(_CLOSED)
+
         self._finish_pipeline()
         # Without autocommit, psycopg sends BEGIN before the next statement.
         if self.connection.autocommit and self.connection.pgconn.transaction_status == _PQTRANS_IDLE:
-            raise _no_transaction_error(f"in one `{'async ' * self.is_async}with connection.transaction():` block")
+            keyword = "async with" if self.is_async else "with"
+            raise _no_transaction_error(f"in one `{keyword} connection.transaction():` block")
 
     def _check_for_pooler(self, server_process_id: int) -> None:
         self.state.is_pooled = server_process_id != self.connection.info.backend_pid  # See pooler.py.
 
     def run(self, sql: str, parameters: Sequence[Any] | None = None) -> Result:
-        cursor = _get_psycopg_cursor_factory(self.is_async)(self.connection)
-        self._wait(cursor.execute(sql, parameters, prepare=False if self.state.is_pooled else None))
+        create_cursor = _get_psycopg_cursor_factory(self.is_async)
+        cursor = create_cursor(self.connection)
+        prepare = False if self.state.is_pooled else None  # None lets psycopg decide.
+        self._wait(cursor.execute(sql, parameters, prepare=prepare))
         self._finish_pipeline()
-        if (columns := cursor.description) is None:
+
+        columns = cursor.description
+        if columns is None:
             return Result(row_count=cursor.rowcount)
-        return Result([column.name for column in columns], self._wait(cursor.fetchall()), cursor.rowcount)
+
+        names = [column.name for column in columns]
+        rows = self._wait(cursor.fetchall())
+        return Result(names, rows, cursor.rowcount)
 
     def disconnect(self) -> None:
         self.connection.pgconn.finish()  # close() can return the connection to its pool, which would roll back.
@@ -182,7 +192,8 @@ class _AsyncpgAdapter(_PostgresAdapter):
     _RETURNS_ROWS: Final = re.compile(r"\s*(?:select|show|with)\b|.* returning ", re.I | re.S)
 
     def __init__(self, connection: Any) -> None:
-        if (real_connection := get_real_connection(connection)) is None:
+        real_connection = get_real_connection(connection)
+        if real_connection is None:
             raise SessionClosedError(_CLOSED)
         super().__init__(real_connection)
 
@@ -219,8 +230,10 @@ class _AsyncpgAdapter(_PostgresAdapter):
 
         sql, returns_rows = self._render(sql, tuple(casts))
         if not returns_rows:
-            count = await_only(self.connection.execute(sql, *values)).rpartition(" ")[2]  # such as "INSERT 0 3"
-            return Result(row_count=int(count) if count.isdigit() else -1)
+            status = await_only(self.connection.execute(sql, *values))  # such as "INSERT 0 3"
+            _, _, count = status.rpartition(" ")
+            row_count = int(count) if count.isdigit() else -1
+            return Result(row_count=row_count)
 
         records = await_only(self.connection.fetch(sql, *values, record_class=Record))
         columns = list(records[0].keys()) if records else ["?column?"]
@@ -230,9 +243,15 @@ class _AsyncpgAdapter(_PostgresAdapter):
     @lru_cache(1_024)
     def _render(sql: str, casts: tuple[tuple[int, str], ...]) -> tuple[str, bool]:
         """Return the statement with numbered placeholders and the given casts, and whether it returns rows."""
-        (head, *tail), cast_by_index = sql.split("?"), dict(casts)
-        numbered = "".join(f"${index + 1}{cast_by_index.get(index, '')}{text}" for index, text in enumerate(tail))
-        return head + numbered, _AsyncpgAdapter._RETURNS_ROWS.match(sql) is not None
+        cast_by_index = dict(casts)
+        head, *tail = sql.split("?")
+        fragments = [head]
+        for index, text in enumerate(tail):
+            cast = cast_by_index.get(index, "")
+            fragments.append(f"${index + 1}{cast}{text}")
+
+        returns_rows = _AsyncpgAdapter._RETURNS_ROWS.match(sql) is not None
+        return "".join(fragments), returns_rows
 
 
 class _PyMySQLAdapter(PlainConnection):
@@ -249,6 +268,7 @@ class _PyMySQLAdapter(PlainConnection):
     def require_transaction(self) -> None:
         if not self.connection.open:
             raise SessionClosedError(_CLOSED)
+
         # The response also updates PyMySQL's status flags. After a deadlock, they still show the lost transaction.
         self.run("SAVEPOINT pillarbox_call")
         if self.connection.get_autocommit() and not self.connection.server_status & _MYSQL_STATUS_IN_TRANS:
@@ -267,10 +287,10 @@ class _PyMySQLAdapter(PlainConnection):
             log.debug("the savepoint of a failed call no longer exists: %s", error)
 
     def identify_database(self) -> tuple[URL, str]:
-        ((database, identity),) = self.run(
-            "SELECT DATABASE(), CONCAT_WS(' ', USER(), @@socket, @@character_set_client)"
-        ).rows
-        return URL.create(self.scheme, None, None, self.connection.host, self.connection.port, database), identity
+        result = self.run("SELECT DATABASE(), CONCAT_WS(' ', USER(), @@socket, @@character_set_client)")
+        ((database, identity),) = result.rows
+        url = URL.create(self.scheme, host=self.connection.host, port=self.connection.port, database=database)
+        return url, identity
 
     def character_set_name(self) -> str:
         """Return the connection's character set. SQLAlchemy's dialect calls this."""
@@ -281,15 +301,16 @@ class _PyMySQLAdapter(PlainConnection):
 
         connection = self.connection
         settings = connection.encoders, connection.decoders, connection.use_unicode
-        connection.encoders, connection.decoders, connection.use_unicode = (
-            converters.encoders,
-            converters.decoders,
-            True,
-        )
+        connection.encoders = converters.encoders
+        connection.decoders = converters.decoders
+        connection.use_unicode = True
+
         try:
             with connection.cursor(cursors.Cursor) as cursor:
                 cursor.execute(sql, parameters)
-                columns = [column[0] for column in cursor.description] if cursor.description else None
+                columns = None
+                if cursor.description:
+                    columns = [column[0] for column in cursor.description]
                 return Result(columns, cursor.fetchall(), cursor.rowcount, cursor.lastrowid)
         finally:
             connection.encoders, connection.decoders, connection.use_unicode = settings
@@ -312,5 +333,9 @@ def find_adapter(target: object) -> type[PlainConnection] | None:
 
 @lru_cache(256)
 def _find_adapter_by_class(cls: Any) -> type[PlainConnection] | None:
-    names = ((base.__module__.partition(".")[0], base.__name__) for base in cls.__mro__)
-    return next((_ADAPTERS[name] for name in names if name in _ADAPTERS), None)
+    for base in cls.__mro__:
+        package, _, _ = base.__module__.partition(".")
+        adapter = _ADAPTERS.get((package, base.__name__))
+        if adapter is not None:
+            return adapter
+    return None

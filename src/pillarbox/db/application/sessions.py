@@ -100,7 +100,8 @@ def same_engine(first: Engine, second: Engine) -> bool:
 
 def is_async_target(target: object) -> bool:
     """Return True for an async session or connection, whether it is SQLAlchemy's or a driver's."""
-    if (adapter := find_adapter(target)) is not None:
+    adapter = find_adapter(target)
+    if adapter is not None:
         return adapter.is_async
     return isinstance(target, (AsyncSession, async_scoped_session, AsyncConnection))
 
@@ -109,11 +110,12 @@ def plain_connection_of(target: object, bind: Engine | None, api: ApiClass) -> P
     """Return the adapter for a driver's own connection, or None for any other target. See `connection_of`."""
     if type(target) is _AwaitedConnection:
         plain = target.adapter(target.connection)
-    elif (adapter := find_adapter(target)) is None:
-        return None
-    elif adapter.is_async:
-        _raise_wrong_type(target, api, "a Session or Connection")
     else:
+        adapter = find_adapter(target)
+        if adapter is None:
+            return None
+        if adapter.is_async:
+            _raise_wrong_type(target, api, "a Session or Connection")
         plain = adapter(target)
 
     if bind is not None:
@@ -171,7 +173,6 @@ def connection_of(target: Target, bind: Engine | None, api: ApiClass) -> Connect
     except DBAPIError as error:
         if classify_error(error) in _UNTRANSLATED_ERRORS:
             raise
-
         raise translate_error(error, connection.engine.url) from error
 
     return connection
@@ -186,12 +187,10 @@ def _get_session_connection(session: Session, bind: Engine | None, api: ApiClass
     except DBAPIError as error:
         if classify_error(error) in _UNTRANSLATED_ERRORS:
             raise
-
         raise translate_error(error, _session_url(session, bind)) from error
     except (InvalidRequestError, ResourceClosedError) as error:
         if error.code == _CONCURRENT_USE_CODE:
             raise
-
         raise SessionClosedError(f"The session cannot run any more statements: {error}.") from error
 
 
@@ -200,21 +199,27 @@ def _choose_bind(session: Session, bind: Engine | None, api: ApiClass) -> dict[s
     written_to = engines_written_to(session)
     candidates: Sequence[Engine | Connection]
     if bind is not None:
-        for candidate in (candidates := [*written_to, *_list_write_engines(session)]):
+        candidates = [*written_to, *_list_write_engines(session)]
+        for candidate in candidates:
             if same_engine(candidate.engine, bind):
                 return {"bind": candidate}
 
         raise _engine_mismatch_error(api, bind, candidates)
 
     candidates = written_to if len(written_to) == 1 else _list_write_engines(session)
-    if candidates and not all(same_engine(candidate.engine, candidates[0].engine) for candidate in candidates):
+    if not candidates:
+        return {}
+
+    chosen = candidates[0]
+    if not all(same_engine(candidate.engine, chosen.engine) for candidate in candidates):
+        arguments = "consumer, bind=engine" if api.feature == "inbox" else "bind=engine"
         raise EngineMismatchError(
             f"The session has several engines ({_format_urls(candidates)}), and the {api.record} must be written with "
             "the same one as your business data.",
-            fix=f"Choose it with {api.name}({'consumer, ' if api.feature == 'inbox' else ''}bind=engine).",
+            fix=f"Choose it with {api.name}({arguments}).",
         )
 
-    return {"bind": candidates[0]} if candidates else {}
+    return {"bind": chosen}
 
 
 def _list_write_engines(session: Session) -> list[Engine | Connection]:
@@ -244,12 +249,14 @@ def _engine_mismatch_error(api: ApiClass, bind: Engine, actual: Sequence[Engine 
 def _session_url(session: Session, bind: Engine | None) -> URL:
     if bind is not None:
         return bind.url
+
     engines = _list_write_engines(session)
     return engines[0].engine.url if engines else make_url("sqlite://")
 
 
 def _format_urls(binds: Sequence[Engine | Connection]) -> str:
-    return ", ".join(sorted({mask_database_url(bind.engine.url) for bind in binds})) or "none"
+    urls = {mask_database_url(bind.engine.url) for bind in binds}
+    return ", ".join(sorted(urls)) or "none"
 
 
 def _raise_wrong_type(target: object, api: ApiClass, expected: str) -> NoReturn:
@@ -280,7 +287,8 @@ def run_when_awaited(target: AsyncTarget, api: ApiClass, call_name: str, work: C
     If the coroutine is never awaited, the commit fails with an error that names ``call_name`` (PB-026). If ``target``
     is not an async session or connection, raise NoTransactionError or SessionTypeError, as `connection_of` does.
     """
-    if (adapter := find_adapter(target)) is not None and adapter.is_async:
+    adapter = find_adapter(target)
+    if adapter is not None and adapter.is_async:
         return _PlainCall(call_name, greenlet_spawn(work, _AwaitedConnection(adapter, target)))
 
     session = target() if isinstance(target, async_scoped_session) else target
@@ -369,6 +377,7 @@ def _pending_calls_of(target: Session | Connection) -> list[PendingCall[Any]]:
         if isinstance(target, Session):
             event.listen(target, "before_commit", _before_commit)
             event.listen(target, "after_soft_rollback", _after_rollback)
+
     pending: list[PendingCall[Any]] = target.info[_PENDING_CALLS_KEY]
     return pending
 
@@ -378,6 +387,7 @@ def not_awaited_error(info: MutableMapping[Any, Any]) -> NotAwaitedError | None:
     pending = info.get(_PENDING_CALLS_KEY)
     if not pending:
         return None
+
     descriptions = ", ".join(dict.fromkeys(call.description for call in pending))
     return NotAwaitedError(f"{len(pending)} call(s) were not awaited, so they wrote nothing: {descriptions}.")
 
@@ -389,7 +399,10 @@ def discard_pending_calls(info: MutableMapping[Any, Any]) -> None:
 
 
 def _before_commit(session: Session) -> None:
-    error = None if session.in_nested_transaction() else not_awaited_error(session.info)
+    if session.in_nested_transaction():
+        return
+
+    error = not_awaited_error(session.info)
     if error is not None:
         raise error
 

@@ -62,6 +62,7 @@ def _driver_connection(connection: Connection) -> Any:
 def _mysql_autocommits(connection: Connection) -> bool:
     if not _driver_connection(connection).get_autocommit():
         return False
+
     # If the server defaults to autocommit = 0, the driver wrongly reports autocommit on a new connection. So confirm
     # the setting with the server.
     with closing(_dbapi_connection(connection).cursor()) as cursor:

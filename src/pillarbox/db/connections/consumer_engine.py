@@ -87,7 +87,9 @@ def is_async_url(url: str) -> bool:
     >>> is_async_url("postgresql+asyncpg://db/stock"), is_async_url("postgresql://db/stock")
     (True, False)
     """
-    return url.partition("://")[0].partition("+")[2] in SYNC_EQUIVALENTS
+    scheme, _, _ = url.partition("://")
+    _, _, driver = scheme.partition("+")
+    return driver in SYNC_EQUIVALENTS
 
 
 def is_async_database(database: Database) -> bool:

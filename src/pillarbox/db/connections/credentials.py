@@ -50,6 +50,7 @@ def for_sync_driver(url: URL) -> URL:
     driver = url.drivername.partition("+")[2]
     if driver not in SYNC_EQUIVALENTS:
         return url
+
     if driver == "asyncpg":
         address = {name: url.query[name] for name in ("host", "port") if name in url.query}
         url = url.set(query=address | _convert_asyncpg_tls_options(url.query))
@@ -81,9 +82,15 @@ def copy_credentials(engine: Engine, application_engine: Engine | AsyncEngine, o
             _configure_open_connection(resolved, engine.dialect.driver, record, overrides)
             return resolved
 
-        inherited = _convert_asyncpg_arguments(resolved) if source_engine.dialect.driver == "asyncpg" else resolved
-        options = " ".join(filter(None, (inherited.get("options"), kwargs.get("options"))))
-        kwargs |= {name: value for name, value in inherited.items() if name not in overrides}
+        inherited = resolved
+        if source_engine.dialect.driver == "asyncpg":
+            inherited = _convert_asyncpg_arguments(resolved)
+
+        option_texts = (inherited.get("options"), kwargs.get("options"))
+        options = " ".join(text for text in option_texts if text)
+        for name, value in inherited.items():
+            if name not in overrides:
+                kwargs[name] = value
         if options:
             kwargs["options"] = options
 
@@ -135,9 +142,11 @@ def _convert_asyncpg_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
         converted["dbname"] = arguments["database"]
 
     if settings := arguments.get("server_settings"):
-        converted["options"] = " ".join(
-            f"-c {name}=" + str(value).replace(" ", "\\ ") for name, value in settings.items()
-        )
+        options = []
+        for name, value in settings.items():
+            escaped = str(value).replace(" ", "\\ ")
+            options.append(f"-c {name}={escaped}")
+        converted["options"] = " ".join(options)
 
     return converted | _convert_asyncpg_tls_options(arguments)
 
@@ -152,7 +161,8 @@ def _convert_asyncpg_tls_options(arguments: Mapping[str, Any]) -> dict[str, Any]
 
     prefixes = ("ssl", "tls", "channel_binding", "gssencmode")
     options = {name: value for name, value in arguments.items() if name.startswith(prefixes) and value is not None}
-    if (mode := options.pop("ssl", None)) is not None:
+    mode = options.pop("ssl", None)
+    if mode is not None:
         mode = _SSL_MODES.get(mode, mode)
         if options.setdefault("sslmode", mode) != mode:
             raise ConfigError("The database's options ssl and sslmode differ.", fix="Remove one of them.")

@@ -125,7 +125,14 @@ def create_own_engine(
 
 def _create_server_engine(database: Database, url: URL, pool_size: int, timeouts: Timeouts) -> Engine:
     is_postgres = url.get_backend_name() == "postgresql"
-    defaults = _postgres_connect_args(url, timeouts) if is_postgres else _mysql_connect_args(timeouts)
+    if is_postgres:
+        defaults = _postgres_connect_args(url, timeouts)
+        recycle_seconds = _POSTGRES_RECYCLE_SECONDS
+    else:
+        defaults = _mysql_connect_args(timeouts)
+        # The pool must replace a connection before the server's wait_timeout closes it.
+        recycle_seconds = _mysql_idle_timeout(timeouts) * 2 // 3
+
     connect_args = {
         name: value for name, value in defaults.items() if name not in url.query or name in _DERIVED_FROM_URL
     }
@@ -136,17 +143,20 @@ def _create_server_engine(database: Database, url: URL, pool_size: int, timeouts
         pool_size=pool_size,
         max_overflow=0,
         pool_timeout=timeouts.statement,
-        # On MySQL, the pool must replace a connection before the server's wait_timeout closes it.
-        pool_recycle=_POSTGRES_RECYCLE_SECONDS if is_postgres else _mysql_idle_timeout(timeouts) * 2 // 3,
+        pool_recycle=recycle_seconds,
         connect_args=connect_args,
     )
+
     # The order matters. The listener that support_poolers() adds opens the connection, so it must be the last one.
     if not isinstance(database, (str, URL)):
         copy_credentials(engine, database, connect_args)
 
     enforce_tls(engine)
     if is_postgres:
-        support_poolers(engine, _make_psycopg_connector(timeouts.statement + 1) if engine.driver == "psycopg" else None)
+        connect = None
+        if engine.driver == "psycopg":
+            connect = _make_psycopg_connector(timeouts.statement + 1)
+        support_poolers(engine, connect)
 
     return engine
 
@@ -220,7 +230,9 @@ def _postgres_connect_args(url: URL, timeouts: Timeouts) -> dict[str, Any]:
         f"idle_in_transaction_session_timeout={timeouts.idle or timeouts.statement}s",
         *_POSTGRES_PLANNER_SETTINGS,
     )
-    options = [*url.normalized_query.get("options", ()), *(f"-c {setting}" for setting in settings)]
+    options = list(url.normalized_query.get("options", ()))
+    options += [f"-c {setting}" for setting in settings]
+
     connect_args: dict[str, Any] = {
         "connect_timeout": timeouts.connect,
         "client_encoding": "utf8",  # Without this, psycopg returns text from a SQL_ASCII database as bytes.
@@ -234,7 +246,10 @@ def _postgres_connect_args(url: URL, timeouts: Timeouts) -> dict[str, Any]:
     }
     if threshold := str(url.query.get("prepare_threshold", "")):
         # psycopg needs a number. It takes 0 to mean "always prepare", but in a URL, people write 0 to mean "never".
-        connect_args["prepare_threshold"] = (int(threshold) or None) if threshold.isdigit() else None
+        if threshold.isdigit() and int(threshold) > 0:
+            connect_args["prepare_threshold"] = int(threshold)
+        else:
+            connect_args["prepare_threshold"] = None
 
     return connect_args
 
@@ -286,11 +301,15 @@ def sqlite_engine(url: str | URL, *, begin: str = "IMMEDIATE", busy_timeout: flo
         ...     _ = Outbox().add(connection, Event({"total": 42}, type="order.created"), to="orders")
     """
     parsed = _with_sync_driver(url)
-    engine = _create_engine(
-        parsed,
-        connect_args={} if "timeout" in parsed.query else {"timeout": busy_timeout},
-        **({} if is_in_memory(parsed) else {"pool_size": pool_size, "max_overflow": 0, "pool_timeout": 20}),
-    )
+    connect_args = {}
+    if "timeout" not in parsed.query:
+        connect_args["timeout"] = busy_timeout
+
+    pool_options = {}
+    if not is_in_memory(parsed):
+        pool_options = {"pool_size": pool_size, "max_overflow": 0, "pool_timeout": 20}
+
+    engine = _create_engine(parsed, connect_args=connect_args, **pool_options)
     use_explicit_begin(engine, begin=begin)
     return engine
 
@@ -325,13 +344,17 @@ def use_explicit_begin(engine: Engine, *, begin: str = "IMMEDIATE") -> None:
 
     @event.listens_for(engine, "begin")
     def send_begin(connection: Connection) -> None:
-        connection.exec_driver_sql(f"BEGIN {connection.get_execution_options().get(BEGIN_OPTION, begin)}")
+        mode = connection.get_execution_options().get(BEGIN_OPTION, begin)
+        connection.exec_driver_sql(f"BEGIN {mode}")
 
 
 def is_in_memory(url: URL) -> bool:
     """Return whether the URL names an in-memory SQLite database."""
-    is_memory = not url.database or url.database == ":memory:" or url.query.get("mode") == "memory"
-    return url.get_backend_name() == "sqlite" and (is_memory or "mode=memory" in (url.database or ""))
+    if url.get_backend_name() != "sqlite":
+        return False
+    if not url.database or url.database == ":memory:":
+        return True
+    return url.query.get("mode") == "memory" or "mode=memory" in url.database
 
 
 def enable_wal(dbapi_connection: Any) -> None:

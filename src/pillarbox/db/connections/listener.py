@@ -68,7 +68,8 @@ class Listener:
 
     @contextmanager
     def subscribe(self, channel_sql: str, on_notify: Callable[[Collection[str]], object]) -> Iterator[Subscription]:
-        self._subscriptions.add(subscription := Subscription(self, channel_sql, on_notify))
+        subscription = Subscription(self, channel_sql, on_notify)
+        self._subscriptions.add(subscription)
         try:
             yield subscription
         finally:
@@ -95,7 +96,9 @@ class Listener:
                     subscription.channel = ""
                     subscription.on_notify(())
 
-            self._stopping.wait(delay if self.is_supported else _MAX_CONNECTION_AGE)
+            if not self.is_supported:
+                delay = _MAX_CONNECTION_AGE
+            self._stopping.wait(delay)
 
         self._engine.dispose()
 
@@ -106,6 +109,7 @@ class Listener:
             is_pooled = leads_to_pooler(connection)
             connection.rollback()
             connection.detach()  # Listening changes the session, so the pool must not get it back.
+
             try:
                 driver_connection.autocommit = True
                 # If this process freezes, the server must disconnect it. Otherwise unread notifications would hold
@@ -122,9 +126,11 @@ class Listener:
         libpq = connection.pgconn
         payloads = defaultdict[str, set[str]](set)
         connection.add_notify_handler(lambda notify: payloads[notify.channel].add(notify.payload))  # during a statement
+
         # Unlike select(), poll() accepts any file descriptor number. Unlike epoll, it needs no closing.
         selector = getattr(selectors, "PollSelector", selectors.SelectSelector)()
         selector.register(libpq.socket, selectors.EVENT_READ)
+
         retry_at = dict[Subscription, float]()
         while not self._stopping.is_set() and time.monotonic() < self._replace_at:
             for subscription in self._subscriptions.copy():
@@ -147,7 +153,10 @@ class Listener:
 
 
 def _start_listening(connection: Any, subscription: Subscription) -> bool:
-    """Return False if the table that names the channel is missing. That must not affect the other subscribers."""
+    """Send LISTEN for a subscription. Return False if the table that names its channel is missing.
+
+    A missing table raises no error, because it must not affect the other subscribers.
+    """
     from psycopg.errors import UndefinedTable  # psycopg is an optional dependency.
 
     try:

@@ -54,8 +54,9 @@ def timeout_arguments(driver: str) -> dict[str, int]:
 
     if driver in _MYSQL_DRIVERS:
         return {"connect_timeout": CONNECT_TIMEOUT_SECONDS}
-
-    return {"timeout": CONNECT_TIMEOUT_SECONDS} if driver == "asyncpg" else {}
+    if driver == "asyncpg":
+        return {"timeout": CONNECT_TIMEOUT_SECONDS}
+    return {}
 
 
 def copy_engine_with_timeouts(engine: Engine) -> Engine:
@@ -66,8 +67,10 @@ def copy_engine_with_timeouts(engine: Engine) -> Engine:
     """
     copy = copy_engine_without_pool(engine)
     dialect = engine.dialect
-    is_mysql = dialect.driver in _MYSQL_DRIVERS
-    connect = partial(MysqlConnector(dialect).connect, dialect.connect) if is_mysql else dialect.connect
+    connect: Callable[..., Any] = dialect.connect
+    if dialect.driver in _MYSQL_DRIVERS:
+        connect = partial(MysqlConnector(dialect).connect, connect)
+
     customize_connecting(copy, timeout_arguments(dialect.driver), connect)
     return copy
 
@@ -131,6 +134,7 @@ def reset_idle_timeout(connection: Connection, idle_timeout: float | None) -> No
         connection.exec_driver_sql("SET SESSION wait_timeout = DEFAULT")
     elif not leads_to_pooler(connection):
         connection.exec_driver_sql("RESET idle_in_transaction_session_timeout")
+
     if idle_timeout is not None:
         set_server_timeouts(connection, idle_timeout)
 

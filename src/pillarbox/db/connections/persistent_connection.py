@@ -77,9 +77,11 @@ class PersistentConnection:
 
     def close(self) -> None:
         """Return the connection to the pool."""
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is None:
             return
+
         try:
             connection.close()
         except (exc.SQLAlchemyError, OSError) as error:
@@ -94,10 +96,16 @@ class PersistentConnection:
             raise
 
     def _run_statement(self, connection: Connection, work: Callable[[Connection], T]) -> T:
-        return self._run_in_transaction(connection, work) if self._setup_sql else work(connection)
+        if self._setup_sql:
+            return self._run_in_transaction(connection, work)
+        return work(connection)
 
     def _run_in_transaction(self, connection: Connection, work: Callable[[Connection], T]) -> T:
-        connection.exec_driver_sql(f"{self._begin_sql}; {self._setup_sql}" if self._setup_sql else self._begin_sql)
+        begin_sql = self._begin_sql
+        if self._setup_sql:
+            begin_sql += f"; {self._setup_sql}"
+        connection.exec_driver_sql(begin_sql)
+
         try:
             result = work(connection)
             connection.exec_driver_sql("COMMIT")
@@ -117,7 +125,8 @@ class PersistentConnection:
         if self._pool is not self.engine.pool:
             self.discard()
         elif time.monotonic() - self._opened_at > MAX_CONNECTION_AGE:
-            if self._probe_new_connection() is ErrorKind.UNAVAILABLE and self.keep_if_refused:
+            error_kind = self._probe_new_connection()
+            if error_kind is ErrorKind.UNAVAILABLE and self.keep_if_refused:
                 self._opened_at = time.monotonic()
             else:
                 self.discard()
@@ -128,6 +137,7 @@ class PersistentConnection:
             self._next = None
             self._connection = connection.execution_options(isolation_level="AUTOCOMMIT")
             self._setup_sql = transaction_setup_sql(connection)
+
             if self.on_connect is not None:
                 try:
                     after_error = pool is not self._pool  # The engine replaces its pool after a connection error.
@@ -136,7 +146,8 @@ class PersistentConnection:
                     self.discard()  # Never use a connection that has not passed the check.
                     raise
 
-            self._pool, self._opened_at = pool, now
+            self._pool = pool
+            self._opened_at = now
 
         return self._connection
 
@@ -154,7 +165,8 @@ class PersistentConnection:
         try:
             self.open_next()
         except (exc.SQLAlchemyError, OSError) as error:  # If the error persists, the next attempt raises it.
-            if (kind := classify_error(error)) is ErrorKind.ACCESS_DENIED and on_access_denied:
+            kind = classify_error(error)
+            if kind is ErrorKind.ACCESS_DENIED and on_access_denied:
                 reason = str(translate_error(error, self.engine.url))
                 with suppress(exc.SQLAlchemyError, OSError):  # A second error must not hide the access error.
                     self._run_statement(old_connection, lambda connection: on_access_denied(connection, reason))
@@ -165,9 +177,11 @@ class PersistentConnection:
 
     def discard(self) -> None:
         """Close the connection instead of returning it to the pool."""
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is None:
             return
+
         try:
             connection.invalidate()
             connection.close()

@@ -48,9 +48,15 @@ def support_poolers(engine: Engine, connect: Callable[..., Any] | None = None) -
     def do_connect(_dialect: object, record: ConnectionPoolEntry, args: Any, kwargs: Any) -> Any:
         nonlocal options_rejected
         options = kwargs.get("options", "")
-        without_options = {**kwargs, "options": _STARTUP_OPTION.sub("", options).strip()} if options else kwargs
+        without_options = kwargs
+        if options:
+            without_options = {**kwargs, "options": _STARTUP_OPTION.sub("", options).strip()}
+
         try:
-            connection = open_connection(*args, **(without_options if options_rejected else kwargs))
+            if options_rejected:
+                connection = open_connection(*args, **without_options)
+            else:
+                connection = open_connection(*args, **kwargs)
         except engine.dialect.loaded_dbapi.OperationalError as error:
             if options_rejected or not options or not _is_rejection_of_options(str(error)):
                 raise
@@ -105,6 +111,7 @@ def disable_prepare_behind_pooler(connection: Connection) -> None:
     """
     if connection.dialect.name != "postgresql":
         return
+
     driver_connection: Any = connection.connection.driver_connection
     if getattr(driver_connection, "prepare_threshold", None) is not None and leads_to_pooler(connection):
         driver_connection.prepare_threshold = None
@@ -114,26 +121,32 @@ def leads_to_pooler(connection: Connection) -> bool:
     """Return True if a PostgreSQL connection leads to a pooler, or if its driver cannot tell."""
     if _IS_POOLED_KEY not in connection.info:
         announced_pid = _get_announced_pid(connection.connection.driver_connection)
-        connection.info[_IS_POOLED_KEY] = connection.exec_driver_sql(_SELECT_PID).scalar_one() != announced_pid
+        actual_pid = connection.exec_driver_sql(_SELECT_PID).scalar_one()
+        connection.info[_IS_POOLED_KEY] = actual_pid != announced_pid
     return bool(connection.info[_IS_POOLED_KEY])
 
 
 def is_pooled(dbapi_connection: Any) -> bool:
     """Return True if a connection leads to a pooler. The connection must not be in a transaction."""
-    was_autocommit, dbapi_connection.autocommit = dbapi_connection.autocommit, True
+    was_autocommit = dbapi_connection.autocommit
+    dbapi_connection.autocommit = True
     cursor = dbapi_connection.cursor()
     cursor.execute(_SELECT_PID)
     (actual_pid,) = cursor.fetchone()
     cursor.close()
     dbapi_connection.autocommit = was_autocommit
-    return bool(actual_pid != _get_announced_pid(getattr(dbapi_connection, "driver_connection", dbapi_connection)))
+
+    driver_connection = getattr(dbapi_connection, "driver_connection", dbapi_connection)
+    return bool(actual_pid != _get_announced_pid(driver_connection))
 
 
 def _get_announced_pid(driver_connection: Any) -> int | None:
     """Return the server's process ID that the driver received when it connected, or None for an unknown driver."""
     if hasattr(driver_connection, "get_server_pid"):  # asyncpg
         return int(driver_connection.get_server_pid())
-    return int(driver_connection.info.backend_pid) if hasattr(driver_connection, "info") else None
+    if hasattr(driver_connection, "info"):
+        return int(driver_connection.info.backend_pid)
+    return None
 
 
 def _is_rejection_of_options(message: str) -> bool:
@@ -159,7 +172,10 @@ def _options_to_sql(options: str) -> str:
     """
     if not options:
         return ""
-    settings = {
-        name: re.sub(r"\\(.)", r"\1", value).replace("'", "''") for name, value in _STARTUP_OPTION.findall(options)
-    }
+
+    settings = {}
+    for name, value in _STARTUP_OPTION.findall(options):
+        unescaped = re.sub(r"\\(.)", r"\1", value)
+        settings[name] = unescaped.replace("'", "''")
+
     return "SELECT " + ", ".join(f"set_config('{name}', '{value}', true)" for name, value in settings.items())

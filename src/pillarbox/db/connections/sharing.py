@@ -55,7 +55,9 @@ def database_key(database: Database) -> Hashable:
     """
     if isinstance(database, str | URL):
         url = with_default_driver(database)
-        return url, os.getcwd() if url.get_backend_name() == "sqlite" else ""
+        directory = os.getcwd() if url.get_backend_name() == "sqlite" else ""  # The file's path may be relative.
+        return url, directory
+
     engine = getattr(database, "sync_engine", database)
     return engine.url, engine.get_execution_options().get(CREDENTIALS_OPTION, engine)
 
@@ -84,7 +86,9 @@ class Registry(Generic[C]):
             yield shared
         finally:
             with self._lock:
-                if users := entries.pop(key)[1] - 1:
+                _, users = entries.pop(key)
+                users -= 1
+                if users:
                     entries[key] = shared, users
 
             if not users and entries is self._entries:
@@ -94,7 +98,9 @@ class Registry(Generic[C]):
 def timeouts_within(seconds: float) -> Timeouts:
     """Return the timeouts with which a statement fails within about this time."""
     statement = max(1, int(seconds) - 1)  # The client waits one second longer than the server.
-    return Timeouts(min(5, statement), statement, min(5, statement), _IDLE_TRANSACTION_TIMEOUT)
+    return Timeouts(
+        connect=min(5, statement), statement=statement, lock=min(5, statement), idle=_IDLE_TRANSACTION_TIMEOUT
+    )
 
 
 class SharedPool:
@@ -134,6 +140,7 @@ class SharedPool:
         """
         if not dialect_of(self.engine).has_server:
             return self._transactions.write(work) if transaction else self._transactions.read(work)
+
         connection = self._take(periodic=periodic)
         try:
             return connection.write(work) if transaction else connection.read(work)
@@ -153,7 +160,10 @@ class SharedPool:
 
     def close(self) -> None:
         with self._changed:
-            free, self._free, self._is_closed = self._free, [], True
+            free = self._free
+            self._free = []
+            self._is_closed = True
+
         for connection, _ in free:
             connection.discard()
         self.engine.dispose()
@@ -189,7 +199,9 @@ class SharedPool:
         try:
             if self._waiting <= CONSUMERS_PER_CONNECTION * len(self._in_use):
                 self._wait_while_others_progress()
-            if not self._changed.wait_for(lambda: self._free or len(self._in_use) < POOL_SIZE, self._timeout):
+
+            has_turn = self._changed.wait_for(lambda: self._free or len(self._in_use) < POOL_SIZE, self._timeout)
+            if not has_turn:
                 raise DatabaseBusyError(f"All {POOL_SIZE} shared connections were busy for {self._timeout:g} s.")
         finally:
             self._waiting -= 1
@@ -229,8 +241,12 @@ class SharedPool:
             del self._in_use[connection]
             self._free.append((connection, now))
             keep = 0 if self._is_closed else max(0, POOL_SIZE - len(self._in_use))
-            while self._free and (len(self._free) > keep or now - self._free[0][1] > IDLE_SECONDS):
-                unused.append(self._free.pop(0)[0])
+            while self._free:
+                oldest, used_at = self._free[0]
+                if len(self._free) <= keep and now - used_at <= IDLE_SECONDS:
+                    break
+                del self._free[0]
+                unused.append(oldest)
 
             self._changed.notify_all()
 
@@ -238,14 +254,18 @@ class SharedPool:
             old.discard()
 
     def _detect_failover(self, run: RunStatement, _after_error: bool) -> None:
-        """A new connection can reach the new primary while another one still waits for the old one to time out.
+        """Discard the engine's pool if a new connection shows that a failover has happened.
 
+        A new connection can reach the new primary while another one still waits for the old one to time out.
         Another server alone is no sign of a failover, because a cluster may have several primaries.
         """
-        is_postgres = dialect_of(self.engine) is POSTGRES
-        sql = "SELECT pg_postmaster_start_time()" if is_postgres else "SELECT @@hostname, @@port, @@server_id"
+        if dialect_of(self.engine) is POSTGRES:
+            sql = "SELECT pg_postmaster_start_time()"
+        else:
+            sql = "SELECT @@hostname, @@port, @@server_id"
         server = run(lambda connection: tuple(fetch(connection, sql)[0]))
-        previous, self._server = self._server, server
+
+        previous, self._server = self._server, server  # One statement, because other threads may be connecting too.
         is_waiting = any(time.monotonic() - taken_at > _BUSY_WAIT for taken_at in self._in_use.copy().values())
         if previous not in (None, server) and is_waiting:
             self.engine.dispose()

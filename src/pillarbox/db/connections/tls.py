@@ -73,12 +73,12 @@ def enforce_tls(engine: Engine) -> None:
     Connecting then raises ConfigError (PB-001) for options that are unknown or contradict each other. SQLAlchemy skips
     the remaining ``do_connect`` listeners once one has opened the connection, so add such a listener after this call.
     """
-    if engine.dialect.name == "postgresql":
-        event.listen(
-            engine, "do_connect", _adapt_asyncpg_options if engine.driver == "asyncpg" else _set_default_sslmode
-        )
-        return
-    wrap_connect(engine, MysqlConnector(engine.dialect).connect)
+    if engine.dialect.name != "postgresql":
+        wrap_connect(engine, MysqlConnector(engine.dialect).connect)
+    elif engine.driver == "asyncpg":
+        event.listen(engine, "do_connect", _adapt_asyncpg_options)
+    else:
+        event.listen(engine, "do_connect", _set_default_sslmode)
 
 
 class MysqlConnector:
@@ -98,14 +98,16 @@ class MysqlConnector:
         tls = read_mysql_tls(parameters, driver)
         parameters = {name: value for name, value in parameters.items() if not _is_tls_option(name)}
         connect = partial(connect, *arguments, **parameters)
+
         if driver == "mysqldb":
             return connect(**_mysqlclient_arguments(tls, self._dialect.loaded_dbapi.version_info[0]))
         if tls.mode not in _MODES_WITHOUT_REQUIRED_TLS:
             return self._connect_with_tls(connect, tls)
         if tls.mode == "prefer" and self._is_recent_pymysql:
             return self._connect_with_tls_if_offered(connect)
-
-        return connect(ssl_disabled=True) if driver == "pymysql" else connect()
+        if driver == "pymysql":
+            return connect(ssl_disabled=True)
+        return connect()
 
     def _connect_with_tls(self, connect: Callable[..., Any], tls: Tls) -> Any:
         driver = self._dialect.driver
@@ -120,7 +122,9 @@ class MysqlConnector:
             )
 
         connection = connect(ssl=self._get_context(tls))
-        if not getattr(self._dialect.get_driver_connection(connection), "server_capabilities", 0) & _CLIENT_SSL:
+        driver_connection = self._dialect.get_driver_connection(connection)
+        server_has_tls = getattr(driver_connection, "server_capabilities", 0) & _CLIENT_SSL
+        if not server_has_tls:
             connection.close()
             raise self._error(_SSL_CONNECTION_ERROR, "SSL is required but the server doesn't support it")
 
@@ -152,11 +156,18 @@ class MysqlConnector:
         try:
             paths = [Path(tls.options[name]) for name in ("ca", "capath", "cert", "key") if name in tls.options]
             version = tls, [path.stat().st_mtime_ns for path in paths]
-            if (cached := self._cached_context) is None or cached[0] != version:
-                cached = self._cached_context = version, _build_ssl_context(tls)
+            cached = self._cached_context
+            if cached is not None:
+                cached_version, context = cached
+                if cached_version == version:
+                    return context
+
+            context = _build_ssl_context(tls)
+            self._cached_context = (version, context)
         except OSError as error:
             raise self._error(_SSL_CONNECTION_ERROR, f"The TLS files cannot be read: {error}") from error
-        return cached[1]
+
+        return context
 
 
 def read_connection_tls(connection: Connection) -> Tls | None:
@@ -169,17 +180,19 @@ def read_connection_tls(connection: Connection) -> Tls | None:
         driver_connection: Any = connection.connection.driver_connection
         info = driver_connection.info
         supplied = info.dsn_parameters if engine.driver == "psycopg2" else info.get_parameters()
-        options = {
-            name: value
-            for name, value in supplied.items()
-            if (name.startswith("ssl") and value != _LIBPQ_DEFAULTS.get(name))
-            or (name, value) == ("channel_binding", "require")
-        }
-        return Tls(options.pop("sslmode", "prefer"), options)
+        options = {}
+        for name, value in supplied.items():
+            is_changed_ssl_option = name.startswith("ssl") and value != _LIBPQ_DEFAULTS.get(name)
+            if is_changed_ssl_option or (name, value) == ("channel_binding", "require"):
+                options[name] = value
+
+        mode = options.pop("sslmode", "prefer")
+        return Tls(mode, options)
 
     credentials = resolve_credentials(engine, get_pool_entry(connection))
     if isinstance(credentials, Mapping):
-        return read_mysql_tls({**engine.dialect.create_connect_args(engine.url)[1], **credentials}, engine.driver)
+        _, from_url = engine.dialect.create_connect_args(engine.url)
+        return read_mysql_tls({**from_url, **credentials}, engine.driver)
 
     # The engine's creator or one of its listeners returned an open connection instead of connect arguments.
     with closing(credentials):
@@ -192,30 +205,28 @@ def read_mysql_tls(parameters: Mapping[str, Any], driver: str) -> Tls:
     >>> read_mysql_tls({"ssl": {"ca": "ca.pem"}, "ssl_verify_identity": "false"}, "pymysql").mode
     'verify-ca'
     """
-    tls_options = _read_option_file(parameters) | {
-        name.removeprefix("ssl_"): value for name, value in parameters.items() if _is_tls_option(name)
-    }
-    ssl_dict = tls_options.pop("ssl") if isinstance(tls_options.get("ssl"), Mapping) else {}
-    tls_options = {
-        _SYNONYMS.get(name, name): value
-        for name, value in [*tls_options.items(), *ssl_dict.items()]
-        if value is not None
-    }
-    if isinstance(context := tls_options.get("ssl"), ssl.SSLContext):
+    tls_options, ssl_dict = _collect_tls_options(parameters)
+    context = tls_options.get("ssl")
+    if isinstance(context, ssl.SSLContext):
         if len(tls_options) > 1:
             raise ConfigError("The database has an SSLContext and other TLS options.", fix="Pass only one of the two.")
+        return Tls(_mode_of_context(context), {"context": context})
 
-        mode_without_hostname_check = "require" if context.verify_mode == ssl.CERT_NONE else "verify-ca"
-        return Tls("verify-full" if context.check_hostname else mode_without_hostname_check, {"context": context})
-
-    options = {name: value for name in _TEXT_OPTIONS if (value := tls_options.pop(name, None))}
+    options = {}
+    for name in _TEXT_OPTIONS:
+        value = tls_options.pop(name, None)
+        if value:
+            options[name] = value
     if "key" in options and "cert" not in options:
         raise ConfigError("The database's TLS options have a key but no certificate.", fix="Add ssl_cert.")
 
-    enabled, disabled, verify_cert, verify_identity = (
-        _read_flag(name, tls_options.pop(name, None)) for name in ("ssl", "disabled", "verify_cert", "verify_identity")
-    )
-    explicit_mode = "disable" if disabled or enabled is False else _read_mode(tls_options.get("mode"))
+    enabled = _read_flag("ssl", tls_options.pop("ssl", None))
+    disabled = _read_flag("disabled", tls_options.pop("disabled", None))
+    verify_cert = _read_flag("verify_cert", tls_options.pop("verify_cert", None))
+    verify_identity = _read_flag("verify_identity", tls_options.pop("verify_identity", None))
+    is_turned_off = disabled or enabled is False
+    explicit_mode = "disable" if is_turned_off else _read_mode(tls_options.get("mode"))
+
     if unknown := sorted(tls_options.keys() - {"mode"}):
         raise ConfigError(
             f"The database's TLS option {unknown[0]!r} is not supported.",
@@ -228,20 +239,52 @@ def read_mysql_tls(parameters: Mapping[str, Any], driver: str) -> Tls:
         implied_mode = "verify-full"
     elif has_ca and explicit_mode is None and verify_cert is not False:
         # A CA in the ssl dictionary implies a check of the host name in PyMySQL, but not in mysqlclient.
-        implied_mode = "verify-full" if ssl_dict and verify_identity is None and driver != "mysqldb" else "verify-ca"
+        checks_host_name = ssl_dict and verify_identity is None and driver != "mysqldb"
+        implied_mode = "verify-full" if checks_host_name else "verify-ca"
     elif verify_cert:
         implied_mode = "verify-ca"
+    elif options or ssl_dict or enabled:
+        implied_mode = "require"
     else:
-        implied_mode = "require" if options or ssl_dict or enabled else "disable"
+        implied_mode = "disable"
 
-    mode = max(implied_mode, _read_mode(tls_options.get("mode")) or "disable", key=list(MYSQL_MODES).index)
+    ssl_mode = _read_mode(tls_options.get("mode")) or "disable"
+    mode = max(implied_mode, ssl_mode, key=list(MYSQL_MODES).index)
     if explicit_mode in _MODES_WITHOUT_REQUIRED_TLS and mode not in _MODES_WITHOUT_REQUIRED_TLS:
         raise ConfigError(
             f"The database's options set TLS to {MYSQL_MODES[explicit_mode]}, but other options need TLS.",
             fix="Remove ssl_disabled and set ssl_mode to REQUIRED, VERIFY_CA or VERIFY_IDENTITY, or remove the others.",
         )
 
-    return Tls(explicit_mode or "prefer") if mode in _MODES_WITHOUT_REQUIRED_TLS else Tls(mode, options)
+    if mode in _MODES_WITHOUT_REQUIRED_TLS:
+        return Tls(explicit_mode or "prefer")
+    return Tls(mode, options)
+
+
+def _collect_tls_options(parameters: Mapping[str, Any]) -> tuple[dict[str, Any], Mapping[str, Any]]:
+    """Return all TLS options that are set, under uniform names, and the ``ssl`` argument if it is a dictionary."""
+    supplied = _read_option_file(parameters)
+    for name, value in parameters.items():
+        if _is_tls_option(name):
+            supplied[name.removeprefix("ssl_")] = value
+
+    ssl_dict: Mapping[str, Any] = {}
+    if isinstance(supplied.get("ssl"), Mapping):
+        ssl_dict = supplied.pop("ssl")
+
+    options = {}
+    for name, value in [*supplied.items(), *ssl_dict.items()]:
+        if value is not None:
+            options[_SYNONYMS.get(name, name)] = value
+    return options, ssl_dict
+
+
+def _mode_of_context(context: ssl.SSLContext) -> str:
+    if context.check_hostname:
+        return "verify-full"
+    if context.verify_mode == ssl.CERT_NONE:
+        return "require"
+    return "verify-ca"
 
 
 def _is_tls_option(name: str) -> bool:
@@ -250,9 +293,14 @@ def _is_tls_option(name: str) -> bool:
 
 def _read_flag(name: str, value: object) -> bool | None:
     """Parse a boolean option. The drivers would treat the string "false" from a URL as true."""
-    text = str(int(value) if isinstance(value, int) else value).lower()
-    if value is None or text in _FALSE_VALUES:
-        return None if value is None else False
+    if value is None:
+        return None
+    if isinstance(value, int):
+        value = int(value)  # A bool or an enum member becomes a plain number.
+
+    text = str(value).lower()
+    if text in _FALSE_VALUES:
+        return False
     if text in _TRUE_VALUES or value == ssl.CERT_REQUIRED:
         return True
     raise ConfigError(f"The database's TLS option {name!r} is neither true nor false.", fix="Write true or false.")
@@ -268,7 +316,11 @@ def _read_mode(value: object) -> str | None:
 def _read_option_file(parameters: Mapping[str, Any]) -> dict[str, Any]:
     """Return the TLS options in ``read_default_file``. PyMySQL reads that file too, but ignores ``ssl-mode``."""
     name = parameters.get("read_default_file")
-    if not name or not (path := Path(name).expanduser()).is_file():  # the drivers ignore a missing file, too
+    if not name:
+        return {}
+
+    path = Path(name).expanduser()
+    if not path.is_file():  # the drivers ignore a missing file, too
         return {}
 
     file = configparser.ConfigParser(allow_no_value=True, strict=False, interpolation=None, inline_comment_prefixes="#")
@@ -277,23 +329,28 @@ def _read_option_file(parameters: Mapping[str, Any]) -> dict[str, Any]:
     except configparser.Error:  # its message quotes the line, which may hold a password
         raise ConfigError(f"{path} is not a valid MySQL option file.", fix="Correct read_default_file.") from None
 
-    return {
-        option.replace("-", "_").removeprefix("ssl_"): True if value is None else value.strip("'\"")
-        for group in ("client", parameters.get("read_default_group", "client"))
-        if group in file
-        for option, value in file.items(group)
-        if _is_tls_option(option)
-    }
+    options: dict[str, Any] = {}
+    for group in ("client", parameters.get("read_default_group", "client")):
+        if group not in file:
+            continue
+
+        for option, value in file.items(group):
+            if _is_tls_option(option):
+                short_name = option.replace("-", "_").removeprefix("ssl_")
+                options[short_name] = True if value is None else value.strip("'\"")
+    return options
 
 
 def _build_ssl_context(tls: Tls) -> ssl.SSLContext:
     options = tls.options
-    if isinstance(supplied_context := options.get("context"), ssl.SSLContext):
+    supplied_context = options.get("context")
+    if isinstance(supplied_context, ssl.SSLContext):
         return supplied_context
 
     if tls.mode == "require":
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
     else:
         context = ssl.create_default_context(cafile=options.get("ca"), capath=options.get("capath"))
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python 3.13 would reject the certificates that MySQL makes
@@ -332,9 +389,13 @@ def _set_default_sslmode(_dialect: object, _record: object, _arguments: object, 
 
 def _adapt_asyncpg_options(_dialect: object, _record: object, _arguments: object, parameters: Any) -> None:
     """Rename libpq's ``sslmode`` to asyncpg's ``ssl``, so that relays and consumers can use the same URL."""
-    if "sslmode" in parameters and parameters.setdefault("ssl", parameters["sslmode"]) == parameters["sslmode"]:
-        del parameters["sslmode"]
-    if unknown := sorted(name for name in parameters if _is_tls_option(name) and name != "ssl"):
+    if "sslmode" in parameters:
+        parameters.setdefault("ssl", parameters["sslmode"])
+        if parameters["ssl"] == parameters["sslmode"]:
+            del parameters["sslmode"]
+
+    unknown = sorted(name for name in parameters if _is_tls_option(name) and name != "ssl")
+    if unknown:
         raise ConfigError(
             f"asyncpg does not support the TLS option {unknown[0]!r}.",
             fix="Write only ssl=verify-full and set PGSSLROOTCERT, or use postgresql+psycopg_async://.",

@@ -88,7 +88,8 @@ class Transactions:
                     self._engine.dispose()  # After a failover, the pooled connections still lead to the old server.
 
                 should_retry = kind is ErrorKind.LOCK_CONFLICT or (may_be_disconnected and not has_used_reconnect_retry)
-                has_used_reconnect_retry |= may_be_disconnected
+                if may_be_disconnected:
+                    has_used_reconnect_retry = True
                 if not should_retry or failures + 1 == self._tries:
                     raise translate_error(error, self._engine.url) from error
 
@@ -96,7 +97,6 @@ class Transactions:
             except RuntimeError as error:
                 if "cryptography" not in str(error):  # PyMySQL raises this if a login needs that package.
                     raise
-
                 raise translate_error(error, self._engine.url) from error
 
             self._sleep(_FIRST_DELAY * 2**failures * (0.5 + self._jitter()))

@@ -155,7 +155,8 @@ class Dialect(ABC):
 
     def id_in(self, ids: Iterable[int], column: str = "id") -> str:
         """Return a condition that matches these IDs. Literals are faster than one parameter for each ID."""
-        return f"{column} IN ({','.join(f'{row_id:d}' for row_id in ids)})"
+        literals = ",".join(f"{row_id:d}" for row_id in ids)
+        return f"{column} IN ({literals})"
 
     def force_index(self, index: str = "PRIMARY") -> str:
         """Return the hint, placed after a table's name, that makes the server use this index.

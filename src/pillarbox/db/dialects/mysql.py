@@ -56,7 +56,8 @@ class MysqlDialect(Dialect):
     def on_conflict_update(self, connection: Connection, key: str, columns: Iterable[str]) -> str:
         # Since 8.0.20, MySQL warns about each use of VALUES(). MySQL 5.7 and MariaDB have no row alias to replace it.
         server = connection.dialect
-        if not getattr(server, "is_mariadb", False) and (server.server_version_info or ()) >= (8, 0, 20):
+        has_row_alias = not getattr(server, "is_mariadb", False) and (server.server_version_info or ()) >= (8, 0, 20)
+        if has_row_alias:
             return " AS new ON DUPLICATE KEY UPDATE " + ", ".join(f"{name} = new.{name}" for name in columns)
         return " ON DUPLICATE KEY UPDATE " + ", ".join(f"{name} = VALUES({name})" for name in columns)
 
@@ -67,17 +68,19 @@ class MysqlDialect(Dialect):
     def advisory_lock(self, naming: Naming, *, number: int, name: str) -> AdvisoryLock:
         key = naming.mysql_lock(name)
         return AdvisoryLock(
-            f"SELECT GET_LOCK({key}, 0)", f"SELECT IS_USED_LOCK({key}) = CONNECTION_ID()", f"SELECT RELEASE_LOCK({key})"
+            try_acquire=f"SELECT GET_LOCK({key}, 0)",
+            is_held=f"SELECT IS_USED_LOCK({key}) = CONNECTION_ID()",
+            release=f"SELECT RELEASE_LOCK({key})",
         )
 
     def limit_transaction(self, *, lock_wait: int, idle: float, force_idle: bool = False) -> TimeoutStatements:
         limits = {"innodb_lock_wait_timeout": lock_wait, "lock_wait_timeout": lock_wait}  # Row and metadata locks.
         if force_idle:
             limits["wait_timeout"] = round(idle)
-        return TimeoutStatements(
-            "SET " + ", ".join(f"@pillarbox_{name} = @@{name}, SESSION {name} = {limits[name]:d}" for name in limits),
-            "SET " + ", ".join(f"SESSION {name} = @pillarbox_{name}" for name in limits),
-        )
+
+        apply = ", ".join(f"@pillarbox_{name} = @@{name}, SESSION {name} = {limits[name]:d}" for name in limits)
+        restore = ", ".join(f"SESSION {name} = @pillarbox_{name}" for name in limits)
+        return TimeoutStatements(apply=f"SET {apply}", restore=f"SET {restore}")
 
     def idle_lock_holder_query(self, table: str) -> str:
         # ``table`` is ignored, because InnoDB does not report which table the locked rows belong to.
@@ -97,7 +100,7 @@ class MysqlDialect(Dialect):
     def delete_inbox_records(self, connection: Connection, consumer: str, event_ids: Sequence[str], before: str) -> int:
         # The join makes MySQL look up each key separately. With IN (...), it could scan a range of the index, and then
         # lock or wait for the rows that consumers are inserting between these keys.
-        keys = " UNION ALL ".join(["SELECT %s AS event_id", *["SELECT %s"] * (len(event_ids) - 1)])
+        keys = "SELECT %s AS event_id" + " UNION ALL SELECT %s" * (len(event_ids) - 1)
         sql = (
             f"DELETE e FROM ({keys}) AS k STRAIGHT_JOIN pillarbox_inbox_event AS e FORCE INDEX (PRIMARY)"
             f" ON e.consumer = %s AND e.event_id = k.event_id WHERE e.applied_at < {before}"
@@ -108,5 +111,9 @@ class MysqlDialect(Dialect):
 def _join_from_keys(index: KeyIndex, keys: Keys) -> str:
     """Return a FROM clause that looks up each key (alias ``v``, columns c0, c1, ...) in the table (alias ``t``)."""
     first_row = ", ".join(f"{value:d} AS c{position}" for position, value in enumerate(keys[0]))
-    rows = " UNION ALL ".join([f"SELECT {first_row}", *(f"SELECT {', '.join(map(str, key))}" for key in keys[1:])])
+    selects = [f"SELECT {first_row}"]
+    for key in keys[1:]:
+        selects.append("SELECT " + ", ".join(map(str, key)))
+
+    rows = " UNION ALL ".join(selects)
     return f"FROM ({rows}) AS v STRAIGHT_JOIN {index.table} AS t FORCE INDEX ({index.name}) ON {index.join_condition}"

@@ -68,11 +68,18 @@ class PostgresDialect(Dialect):
     def advisory_lock(self, naming: Naming, *, number: int, name: str) -> AdvisoryLock:
         key = naming.postgres_lock(number)
         # A session keeps the lock while it is connected, so "SELECT true" is enough to check that the lock is held.
-        return AdvisoryLock(f"SELECT pg_try_advisory_lock({key})", "SELECT true", f"SELECT pg_advisory_unlock({key})")
+        return AdvisoryLock(
+            try_acquire=f"SELECT pg_try_advisory_lock({key})",
+            is_held="SELECT true",
+            release=f"SELECT pg_advisory_unlock({key})",
+        )
 
     def limit_transaction(self, *, lock_wait: int, idle: float, force_idle: bool = False) -> TimeoutStatements:
         name = "idle_in_transaction_session_timeout"
-        value = f"'{idle:.0f}s'" if force_idle else f"coalesce(nullif(current_setting('{name}'), '0'), '{idle:.0f}s')"
+        value = f"'{idle:.0f}s'"
+        if not force_idle:
+            value = f"coalesce(nullif(current_setting('{name}'), '0'), {value})"
+
         return TimeoutStatements(
             f"SELECT set_config('lock_timeout', '{lock_wait:d}s', true),"
             f" set_config('{name}', {value}, true),"
@@ -104,7 +111,9 @@ class PostgresDialect(Dialect):
         first_column = index.columns[0]
         if first_column in ("id", "seq"):
             # This table may be partitioned, and a ctid (a row's physical location) is unique only within a partition.
-            return f"DELETE FROM {index.table} WHERE {self.id_in(sorted({key[0] for key in keys}), first_column)}"
+            ids = sorted({key[0] for key in keys})
+            return f"DELETE FROM {index.table} WHERE {self.id_in(ids, first_column)}"
+
         return f"DELETE FROM {index.table} WHERE ctid = ANY(ARRAY({self.select_by_keys(index, 'ctid', keys)}))"
 
     def select_queued_ids(self, id_ranges: Sequence[tuple[int, int]], partitions: int, states: str) -> str:
@@ -116,7 +125,10 @@ class PostgresDialect(Dialect):
         # With ranges combined by OR, PostgreSQL would scan and filter. With a join, each range is an index lookup.
         rows = ",".join(f"({first:d}::bigint,{last:d}::bigint)" for first, last in id_ranges)
         ranges = f"(VALUES {rows}) AS s(low, high)"
-        ready = f"SELECT id FROM pillarbox_ready WHERE id BETWEEN {id_ranges[0][0]:d} AND {id_ranges[-1][1]:d}"
+
+        lowest_id, _ = id_ranges[0]
+        _, highest_id = id_ranges[-1]
+        ready = f"SELECT id FROM pillarbox_ready WHERE id BETWEEN {lowest_id:d} AND {highest_id:d}"
         return (
             f"SELECT r.id FROM {ranges}, generate_series(0, {partitions - 1:d}) AS p(no), pillarbox_ready r"
             " WHERE r.partition_no = p.no::smallint AND r.id BETWEEN s.low AND s.high"

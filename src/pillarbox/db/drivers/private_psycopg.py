@@ -85,9 +85,9 @@ def add_timeout(connection: Any, response_timeout: float) -> None:
 @cache
 def _extend_class(original: type) -> type:
     """Return a subclass of both `RelayConnection` and the application's connection class."""
-    return (
-        original if issubclass(original, RelayConnection) else type(original.__name__, (RelayConnection, original), {})
-    )
+    if issubclass(original, RelayConnection):
+        return original
+    return type(original.__name__, (RelayConnection, original), {})
 
 
 @contextmanager

@@ -17,7 +17,8 @@ def set_socket_timeouts(connection: Any, *, read: float, write: float) -> None:
     """Change the timeouts, in seconds, of an open PyMySQL connection. Other drivers' connections are left unchanged."""
     if hasattr(connection, "write_packet"):  # This also recognizes PyMySQL behind a tracing library's proxy.
         _ = connection._read_timeout, connection._write_timeout  # PyMySQL applies these to each packet.
-        connection._read_timeout, connection._write_timeout = read, write
+        connection._read_timeout = read
+        connection._write_timeout = write
 
 
 @private_api("PyMySQL", "detect an unreachable database host")

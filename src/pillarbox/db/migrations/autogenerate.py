@@ -41,7 +41,9 @@ def register_with_alembic() -> None:
     # _replace_table_operations must run after Alembic's own comparison. Alembic 1.18 and later order the comparators by
     # priority. Older versions have no priorities and run the comparators in the order of registration.
     priority = getattr(alembic.util, "DispatchPriority", None)
-    comparators.dispatch_for("schema", **{"priority": priority.LAST} if priority else {})(_replace_table_operations)
+    options = {"priority": priority.LAST} if priority else {}
+    comparators.dispatch_for("schema", **options)(_replace_table_operations)
+
     renderers.dispatch_for(InstallOperation)(_render_install)
     renderers.dispatch_for(_KeepTablesOperation)(
         lambda *_: "pass  # Pillarbox's tables are kept, because they may hold unpublished events."
@@ -67,7 +69,8 @@ def _replace_table_operations(context: AutogenContext, upgrade: UpgradeOps, _sch
 
         parts_by_revision: dict[int, list[Part]] = {}
         for part in parts:
-            parts_by_revision.setdefault(read_revision(context.connection, part, naming), []).append(part)
+            revision = read_revision(context.connection, part, naming)
+            parts_by_revision.setdefault(revision, []).append(part)
 
         for current, outdated_parts in parts_by_revision.items():
             if current < latest_revision():

@@ -29,8 +29,11 @@ class Installation:
         self.naming = naming
         self.parts = parts
 
-        arguments = {"table_prefix": naming.prefix, "schema": naming.schema}
-        self.arguments: dict[str, Any] = {name: value for name, value in arguments.items() if value}
+        self.arguments: dict[str, Any] = {}
+        if naming.prefix:
+            self.arguments["table_prefix"] = naming.prefix
+        if naming.schema:
+            self.arguments["schema"] = naming.schema
 
     def after_create(self, _metadata: MetaData, connection: Connection, tables: Sequence[Table], **_: Any) -> None:
         """Install the real tables if ``create_all`` found that any were missing."""
@@ -53,6 +56,12 @@ class Installation:
 
 
 def find_installations(metadata: MetaData | Sequence[MetaData] | None) -> list[Installation]:
-    all_metadata = [metadata] if isinstance(metadata, MetaData) else metadata or ()
-    all_tables = (table for collection in all_metadata for table in collection.tables.values())
-    return list(dict.fromkeys(table.info[INFO_KEY] for table in all_tables if INFO_KEY in table.info))
+    if isinstance(metadata, MetaData):
+        metadata = [metadata]
+
+    installations = []
+    for collection in metadata or ():
+        for table in collection.tables.values():
+            if INFO_KEY in table.info:
+                installations.append(table.info[INFO_KEY])
+    return list(dict.fromkeys(installations))

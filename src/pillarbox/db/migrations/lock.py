@@ -36,7 +36,10 @@ class MigrationTarget:
     def __init__(self, database: Engine | Connection, table_prefix: str = "") -> None:
         if isinstance(database, Connection) and not _can_join_transaction(database):
             database = database.engine
-        self.database = with_table_prefix(database, table_prefix) if isinstance(database, Engine) else database
+        if isinstance(database, Engine):
+            database = with_table_prefix(database, table_prefix)
+
+        self.database = database
         self.naming = Naming(table_prefix) if table_prefix else naming_of(self.database)
 
 
@@ -56,6 +59,7 @@ def migration_lock(target: MigrationTarget, timeout: float, parts: Sequence[Part
     """
     prefixes = {target.naming.prefix if part == "outbox" else "" for part in parts}
     namings = [Naming(prefix) for prefix in sorted(prefixes)]
+
     with ExitStack() as stack:
         if isinstance(target.database, Engine):
             connection = stack.enter_context(target.database.connect())
@@ -66,7 +70,8 @@ def migration_lock(target: MigrationTarget, timeout: float, parts: Sequence[Part
             stack.enter_context(temporary_naming(connection, target.naming))
 
         stack.enter_context(_without_schema_translation(connection))
-        stack.enter_context(locks[dialect_of(connection)](connection, timeout, namings))
+        lock = locks[dialect_of(connection)]
+        stack.enter_context(lock(connection, timeout, namings))
         yield connection
 
 
@@ -102,8 +107,9 @@ def _lock_postgres(connection: Connection, timeout: float, namings: Sequence[Nam
 @contextmanager
 def _lock_postgres_in_savepoint(connection: Connection, timeout: float, namings: Sequence[Naming]) -> Iterator[None]:
     with connection.begin_nested():  # A failed migration must not abort the caller's transaction.
-        may_wait = read_deadline(connection) is None  # Otherwise, this transaction already blocks the application.
-        _poll_advisory_locks(connection, timeout if may_wait else 0, namings)
+        if read_deadline(connection) is not None:
+            timeout = 0  # This transaction already blocks the application, so it must not wait.
+        _poll_advisory_locks(connection, timeout, namings)
         yield
 
 
@@ -137,7 +143,8 @@ def _lock_mysql(connection: Connection, timeout: float, namings: Sequence[Naming
     try:
         with connection.begin():  # Migrations also write rows, which must commit before the lock is released.
             for lock_name in lock_names:
-                if connection.scalar(text(f"SELECT GET_LOCK({lock_name}, {max(1, round(timeout))})")) != 1:
+                is_acquired = connection.scalar(text(f"SELECT GET_LOCK({lock_name}, {max(1, round(timeout))})")) == 1
+                if not is_acquired:
                     raise _migration_in_progress_error(timeout)
 
             _set_variables(connection, settings)
@@ -145,7 +152,6 @@ def _lock_mysql(connection: Connection, timeout: float, namings: Sequence[Naming
     except DBAPIError as error:
         if classify_error(error) is not ErrorKind.LOCK_CONFLICT:
             raise
-
         raise tables_in_use_error("the tables", timeout) from error
     finally:
         with connection.begin():
@@ -184,7 +190,6 @@ def _begin_sqlite_if_needed(connection: Connection, timeout: float, namings: Seq
         except DBAPIError as error:
             if classify_error(error) is not ErrorKind.LOCK_CONFLICT:
                 raise
-
             raise _migration_in_progress_error(timeout) from error
         finally:
             connection.exec_driver_sql(f"PRAGMA busy_timeout = {previous_timeout}")

@@ -41,8 +41,12 @@ def include_object(item: Any, name: str | None, kind: str, reflected: bool, comp
         >>> include_object(None, "orders", "table", True, None)
         True
     """
-    table = name if kind == "table" else getattr(getattr(item, "table", None), "name", None)
-    return strip_prefix(table or "") not in TABLE_NAMES
+    if kind == "table":
+        table_name = name
+    else:
+        table = getattr(item, "table", None)
+        table_name = getattr(table, "name", None)
+    return strip_prefix(table_name or "") not in TABLE_NAMES
 
 
 def tables(metadata: MetaData, parts: Sequence[Part] = PARTS, *, table_prefix: str = "", schema: str = "") -> None:

@@ -61,9 +61,11 @@ def ddl(
 
     dialect = dialect_of(dialect_name)
     naming = Naming(table_prefix, schema)
-    revision = scripts.latest_revision() if revision is None else revision
+    if revision is None:
+        revision = scripts.latest_revision()
     scripts.check_revisions(since, revision)
     check_supports_schema(dialect, schema)
+
     title = f"-- Pillarbox: revision {revision} of the {' and the '.join(parts)}, for {dialect_name}\n"
     if since == revision:
         return f"{title}-- There is nothing to migrate.\n"
@@ -78,10 +80,14 @@ def ddl(
         statements = _with_mysql_timeouts(statements)
     if schema:
         statements = _with_postgres_setting("search_path", f"quote_ident('{schema}')", statements)
-    if not in_transaction:  # MySQL needs COMMIT too, because the client may have turned off autocommit.
-        statements = ["BEGIN", *statements, "COMMIT"] if dialect.has_transactional_ddl else [*statements, "COMMIT"]
 
-    return naming("\n".join([title, *(f"{statement};\n" for statement in statements)]))
+    if not in_transaction:
+        if dialect.has_transactional_ddl:
+            statements.insert(0, "BEGIN")
+        statements.append("COMMIT")  # MySQL needs it too, because the client may have turned off autocommit.
+
+    paragraphs = [f"{statement};\n" for statement in statements]
+    return naming("\n".join([title, *paragraphs]))
 
 
 def check_supports_schema(dialect: Dialect, schema: str) -> None:
@@ -94,7 +100,9 @@ def check_supports_schema(dialect: Dialect, schema: str) -> None:
 
 def _check_not_installed(parts: Sequence[Part], schema: str) -> str:
     tables = ", ".join(f"'{REVISION_TABLES[part]}'" for part in parts)
-    is_conflict = "pg_table_is_visible(oid)" + ("" if schema else " OR current_schema() = 'public'")
+    is_conflict = "pg_table_is_visible(oid)"
+    if not schema:
+        is_conflict += " OR current_schema() = 'public'"
     return _CHECK_NOT_INSTALLED.format(tables=tables, is_conflict=is_conflict)
 
 
@@ -129,8 +137,6 @@ def _with_postgres_setting(name: str, value: str, statements: Sequence[str], sav
 
 def _with_mysql_timeouts(statements: Sequence[str]) -> list[str]:
     timeouts = table_locks.MYSQL_TIMEOUTS
-    return [
-        *(f"SET @pillarbox_{name} = @@{name}, {name} = {seconds}" for name, seconds in timeouts.items()),
-        *statements,
-        *(f"SET {name} = @pillarbox_{name}" for name in timeouts),
-    ]
+    apply = [f"SET @pillarbox_{name} = @@{name}, {name} = {seconds}" for name, seconds in timeouts.items()]
+    restore = [f"SET {name} = @pillarbox_{name}" for name in timeouts]
+    return [*apply, *statements, *restore]

@@ -23,12 +23,15 @@ class OutdatedTables(NamedTuple):
 
 def read_revision(connection: Connection, part: Part, naming: Naming) -> int:
     """Return the part's latest applied revision, or 0 if the part is not installed."""
-    return _select_revision(connection, part, naming) if has_table(connection, REVISION_TABLES[part], naming) else 0
+    if not has_table(connection, REVISION_TABLES[part], naming):
+        return 0
+    return _select_revision(connection, part, naming)
 
 
 def _select_revision(connection: Connection, part: Part, naming: Naming) -> int:
     qualifier = f'"{naming.schema}".' if naming.schema else ""
-    return connection.scalar(text(f"SELECT MAX(revision) FROM {qualifier}{naming.name(REVISION_TABLES[part])}")) or 0
+    table = naming.name(REVISION_TABLES[part])
+    return connection.scalar(text(f"SELECT MAX(revision) FROM {qualifier}{table}")) or 0
 
 
 def find_outdated_tables(connection: Connection, part: Part) -> OutdatedTables | None:
@@ -50,8 +53,10 @@ def find_outdated_tables(connection: Connection, part: Part) -> OutdatedTables |
 
     url = mask_database_url(connection.engine.url)
     description = f"The {part} in {url} has revision {revision}, but this release needs revision {needed}."
-    prefix_option = f" --table-prefix {naming.prefix}" if naming.prefix and part == "outbox" else ""
-    return OutdatedTables(url, description, f"pillarbox init --part {part}{prefix_option}")
+    command = f"pillarbox init --part {part}"
+    if naming.prefix and part == "outbox":
+        command += f" --table-prefix {naming.prefix}"
+    return OutdatedTables(database=url, description=description, command=command)
 
 
 def refuse_outdated_tables(connection: Connection, part: Part) -> None:

@@ -59,6 +59,7 @@ def read_script(dialect: Dialect, part: Part | Literal["archive"], revision: int
     script = FOLDER / dialect.name / f"{revision:04d}_{part}.sql"
     if not script.exists():
         return []
+
     sql = re.sub(r"(?m)^ *--.*\n", "", script.read_text(encoding="utf-8"))
     return [statement.strip().removesuffix(";") for statement in sql.strip().split(";\n\n")]
 
@@ -67,7 +68,8 @@ def list_statements(dialect: Dialect, part: Part, since: int, revision: int) -> 
     """Return the statements that apply and record each revision after ``since``, up to and including ``revision``."""
     statements = []
     for number in range(since + 1, revision + 1):
-        statements += [*read_script(dialect, part, number), _record_revision(REVISION_TABLES[part], number)]
+        statements += read_script(dialect, part, number)
+        statements.append(_record_revision(REVISION_TABLES[part], number))
     return statements
 
 

@@ -30,7 +30,6 @@ def choose_schema(connection: Connection, part: Part, requested: str = "") -> st
         if not connection.scalar(text("SELECT 1 FROM pg_namespace WHERE nspname = :name"), {"name": requested}):
             fix = f"Run `CREATE SCHEMA {requested}`, or correct the name."
             raise ConfigError(f"There is no schema {requested!r}.", fix=fix)
-
         return requested
 
     if schema := _find_schema(connection, part):

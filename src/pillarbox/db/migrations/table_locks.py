@@ -63,13 +63,15 @@ def lock_postgres_tables(connection: Connection, names: Sequence[str], timeout: 
     Raises:
         MigrationLockedError: Other transactions used the tables for ``timeout`` seconds (PB-009).
     """
-    tables = ", ".join(connection.scalars(text(SELECT_TABLES.format(names=":names")), {"names": list(names)}))
+    query = text(SELECT_TABLES.format(names=":names"))
+    tables = ", ".join(connection.scalars(query, {"names": list(names)}))
     if not tables:
         return
 
     wait_ms = int(connection.execute(text(SELECT_WAIT_MS)).scalar_one())
     if connection.scalar(text(BLOCKS_WRITERS)):
-        _poll_for_locks(connection, tables, read_deadline(connection) or time.monotonic() + wait_ms / 1000)
+        deadline = read_deadline(connection) or time.monotonic() + wait_ms / 1000
+        _poll_for_locks(connection, tables, deadline)
         return
 
     def lock_all() -> None:
@@ -121,7 +123,10 @@ def run_mysql_statement(connection: Connection, statement: str, timeout: float, 
                 run_statement(connection, "COMMIT")
 
     started = time.monotonic()
-    _retry_lock_conflicts(run_and_commit, naming_of(connection)(", ".join(find_used_names([statement]))), timeout)
+    naming = naming_of(connection)
+    tables = naming(", ".join(find_used_names([statement])))
+    _retry_lock_conflicts(run_and_commit, tables, timeout)
+
     if in_use:  # Without a pause, an `add` that waited for this table would wait again for its next table.
         time.sleep(min(time.monotonic() - started, _PAUSE_SECONDS))
 

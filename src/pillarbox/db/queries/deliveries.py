@@ -102,13 +102,15 @@ def add_consumer_states(
         by_event[state.event_id].append(state)
 
     def add(delivery: DeliveryState) -> DeliveryState:
-        here = [state for state in by_event[delivery.event.event_id] if _belongs_to(state, delivery)]
+        matching = [state for state in by_event[delivery.event.event_id] if _belongs_to(state, delivery)]
         if delivery.event.is_erased:  # A consumer also writes an inbox record when it skips an erased event.
-            here = [state for state in here if state.code != "HANDLED"]
+            matching = [state for state in matching if state.code != "HANDLED"]
 
+        in_consumers = [EventState(state.code, state.consumer) for state in matching]
+        errors = [state.error for state in matching if state.error]
         return delivery._replace(
-            in_consumers=tuple(dict.fromkeys(EventState(row.code, row.consumer) for row in here)),
-            consumer_errors=tuple(dict.fromkeys(row.error for row in here if row.error)),
+            in_consumers=tuple(dict.fromkeys(in_consumers)),
+            consumer_errors=tuple(dict.fromkeys(errors)),
             consumers_checked=complete,
         )
 
@@ -116,7 +118,10 @@ def add_consumer_states(
 
 
 def _belongs_to(state: ConsumerState, delivery: DeliveryState) -> bool:
-    """A queue can have another name than its destination. Its consumer's state then belongs to every delivery."""
+    """Return whether a consumer's state belongs to this delivery.
+
+    A queue can have another name than its destination. Its consumer's state then belongs to every delivery.
+    """
     matching_names = {destination.name for destination in delivery.event.destinations}.intersection(state.sources)
     return not matching_names or delivery.destination.name in matching_names
 
@@ -124,18 +129,23 @@ def _belongs_to(state: ConsumerState, delivery: DeliveryState) -> bool:
 def read_deliveries(connection: Connection, events: Sequence[EventRow]) -> list[DeliveryState]:
     """Return the deliveries in the order of `events`. Events that have been pruned in the meantime are omitted."""
     by_delivery = _read_states_from_rows(connection, [event.id for event in events])
-    incomplete_ids = [
-        event.id
-        for event in events
-        if any((event.id, destination_no) not in by_delivery for destination_no in range(len(event.destinations)))
-    ]
-    by_event = dict.fromkeys(find_existing_ids(connection, incomplete_ids), _ORPHAN)
-    return [
-        DeliveryState(event, destination_no, *fields)
-        for event in events
-        for destination_no in range(len(event.destinations))
-        if (fields := by_delivery.get((event.id, destination_no)) or by_event.get(event.id))
-    ]
+
+    incomplete_ids = []
+    for event in events:
+        destination_nos = range(len(event.destinations))
+        if any((event.id, destination_no) not in by_delivery for destination_no in destination_nos):
+            incomplete_ids.append(event.id)
+    orphan_ids = find_existing_ids(connection, incomplete_ids)
+
+    deliveries = []
+    for event in events:
+        for destination_no in range(len(event.destinations)):
+            fields = by_delivery.get((event.id, destination_no))
+            if fields:
+                deliveries.append(DeliveryState(event, destination_no, *fields))
+            elif event.id in orphan_ids:
+                deliveries.append(DeliveryState(event, destination_no, *_ORPHAN))
+    return deliveries
 
 
 def find_orphans_in_window(connection: Connection, window: range) -> list[DeliveryState]:
@@ -150,12 +160,12 @@ def find_orphans_in_window(connection: Connection, window: range) -> list[Delive
         .where(in_range(event.id, window), or_(receipt.id.is_(None), has_more_destinations))
     )
     rows = connection.execute(with_index(query, outbox_event)).all()
-    has_delivery_row = {
-        row[0] for row in _read_delivery_rows(connection, [row_id for row_id, multiple in rows if not multiple])
-    }
-    candidates = get_by_row_ids(
-        connection, [row_id for row_id, multiple in rows if multiple or row_id not in has_delivery_row]
-    )
+
+    single_destination_ids = [row_id for row_id, has_several in rows if not has_several]
+    has_delivery_row = {row_id for row_id, *_ in _read_delivery_rows(connection, single_destination_ids)}
+
+    candidate_ids = [row_id for row_id, has_several in rows if has_several or row_id not in has_delivery_row]
+    candidates = get_by_row_ids(connection, candidate_ids)
     return [delivery for delivery in read_deliveries(connection, candidates) if delivery.state == "ORPHAN"]
 
 
@@ -178,8 +188,15 @@ def read_oldest_published(connection: Connection) -> tuple[int, datetime] | None
 def _read_states_from_rows(connection: Connection, row_ids: Sequence[int]) -> dict[tuple[int, int], _StateFields]:
     states: dict[tuple[int, int], _StateFields] = {}
     for row_id, destination_no, state, at, due_at, *rest in _read_delivery_rows(connection, row_ids):
-        if state == "SENT" or (row_id, destination_no) not in states:  # A receipt takes precedence over other rows.
-            states[row_id, destination_no] = (state, at and clock.aware(at), due_at and clock.aware(due_at), *rest)
+        if state != "SENT" and (row_id, destination_no) in states:
+            continue  # A receipt takes precedence over other rows.
+
+        if at:
+            at = clock.aware(at)
+        if due_at:
+            due_at = clock.aware(due_at)
+        states[row_id, destination_no] = (state, at, due_at, *rest)
+
     return states
 
 
@@ -187,9 +204,13 @@ def _read_delivery_rows(connection: Connection, row_ids: Sequence[int]) -> Itera
     """Yield (row ID, destination number, *state fields). Rows whose IDs lie between the given IDs may be included."""
     if not row_ids:
         return
+
     partitions = max(PARTITIONS, read_partition_count(connection))
     span = range(min(row_ids), max(row_ids) + 1)
-    for chunk in [span] if len(span) <= _MAX_SPAN_PER_ID * len(row_ids) else chunked(row_ids, _IDS_PER_STATEMENT):
+    is_dense = len(span) <= _MAX_SPAN_PER_ID * len(row_ids)
+    chunks: Iterable[Sequence[int]] = [span] if is_dense else chunked(row_ids, _IDS_PER_STATEMENT)
+
+    for chunk in chunks:
         yield from connection.execute(_select_delivery_rows(chunk, partitions)).all()
 
 

@@ -11,7 +11,6 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from itertools import islice
 from typing import Any, Final, NamedTuple, TypeVar
 
 from sqlalchemy import ColumnElement, Connection, Select, Table, func, or_, select, union_all
@@ -39,8 +38,16 @@ _PREVIEW_BYTES: Final = 2_048
 
 _event: Final = outbox_event.c
 _SELECT_EVENTS: Final = select(
-    *(_event.id, _event.event_id, _event.event_type, _event.aggregate_type, _event.aggregate_id, _event.event_key),
-    *(_event.destination, _event.routing_key, _event.more_destinations, _event.recorded_at),
+    _event.id,
+    _event.event_id,
+    _event.event_type,
+    _event.aggregate_type,
+    _event.aggregate_id,
+    _event.event_key,
+    _event.destination,
+    _event.routing_key,
+    _event.more_destinations,
+    _event.recorded_at,
     _event.content_type == ERASED_CONTENT_TYPE,
 )
 
@@ -98,14 +105,19 @@ def get_by_event_ids(connection: Connection, event_ids: Sequence[str]) -> list[E
     # Drop IDs that would make the query fail: MySQL cannot compare `event_id` with non-ASCII text, and PostgreSQL
     # rejects NUL characters.
     valid_ids = [event_id for event_id in event_ids if event_id.isascii() and event_id.isprintable()]
-    queries = (_SELECT_EVENTS.where(_event.event_id.in_(chunk)) for chunk in chunked(valid_ids, 500))
-    return [event for query in queries for event in _fetch_events(connection, query)]
+
+    events = []
+    for chunk in chunked(valid_ids, 500):
+        events += _fetch_events(connection, _SELECT_EVENTS.where(_event.event_id.in_(chunk)))
+    return events
 
 
 def get_by_row_ids(connection: Connection, row_ids: Sequence[int]) -> list[EventRow]:
     """Return the events with these row IDs. Unknown IDs are ignored."""
-    queries = (_SELECT_EVENTS.where(_event.id.in_(chunk)) for chunk in chunked(row_ids, 500))
-    return [event for query in queries for event in _fetch_events(connection, query)]
+    events = []
+    for chunk in chunked(row_ids, 500):
+        events += _fetch_events(connection, _SELECT_EVENTS.where(_event.id.in_(chunk)))
+    return events
 
 
 def read_row_ids_of_key(
@@ -136,7 +148,11 @@ def search_window(
         (_event.event_key, criteria.key),
         (_event.event_type, criteria.event_type),
     )
-    query: Select[Any] = _SELECT_EVENTS.where(*(col == value for col, value in exact_matches if value is not None))
+    query: Select[Any] = _SELECT_EVENTS
+    for column, value in exact_matches:
+        if value is not None:
+            query = query.where(column == value)
+
     if criteria.search_term is not None:
         columns = (_event.event_key, _event.aggregate_id, _event.event_type)
         query = query.where(or_(*(column == criteria.search_term for column in columns)))
@@ -148,14 +164,19 @@ def search_window(
     if criteria.until is not None:
         query = query.where(_event.recorded_at <= criteria.until.astimezone(UTC))
 
-    query = with_index(query, outbox_event).order_by(_event.id if ascending else _event.id.desc()).limit(limit)
+    order = _event.id if ascending else _event.id.desc()
+    query = with_index(query, outbox_event).order_by(order).limit(limit)
     if criteria.error is None:
         return _fetch_events(connection, query.where(_in_window(_event.id, window)))
 
     # Use two queries instead of a join. With a join, PostgreSQL would scan all events to avoid a sort.
     failed_ids = sorted(_find_row_ids_with_error(connection, criteria.error, window), reverse=not ascending)
-    queries = (query.where(_event.id.in_(chunk)) for chunk in chunked(failed_ids, 500))
-    return [*islice((event for chunk_query in queries for event in _fetch_events(connection, chunk_query)), limit)]
+    events: list[EventRow] = []
+    for chunk in chunked(failed_ids, 500):
+        if len(events) >= limit:
+            break
+        events += _fetch_events(connection, query.where(_event.id.in_(chunk)))
+    return events[:limit]
 
 
 def _find_row_ids_with_error(connection: Connection, substring: str, window: Sequence[int]) -> set[int]:
@@ -174,16 +195,19 @@ def _find_row_ids_with_error(connection: Connection, substring: str, window: Seq
 
 
 def _fetch_events(connection: Connection, query: Select[Any]) -> list[EventRow]:
-    return [
-        EventRow._make((*columns, _parse_destinations(first, routing_key, more), clock.aware(added_at), bool(erased)))
-        for *columns, first, routing_key, more, added_at, erased in connection.execute(query).all()
-    ]
+    events = []
+    for *columns, first, routing_key, more, recorded_at, is_erased in connection.execute(query).all():
+        destinations = _parse_destinations(first, routing_key, more)
+        events.append(EventRow._make((*columns, destinations, clock.aware(recorded_at), bool(is_erased))))
+    return events
 
 
 def _parse_destinations(first: str, routing_key: str | None, more: str | None) -> tuple[Destination, ...]:
     destinations = [Destination(first, routing_key)]
-    # After the last destination, `destination_of` returns a tuple of empty values, which ends the loop.
-    while more and any(destination := destination_of(len(destinations), first, routing_key, more)):
+    while more:
+        destination = destination_of(len(destinations), first, routing_key, more)
+        if not any(destination):  # After the last destination, `destination_of` returns a tuple of empty values.
+            break
         destinations.append(destination)
     return tuple(destinations)
 
@@ -217,11 +241,16 @@ def read_first_event_from(connection: Connection, row_id: int) -> tuple[int, dat
 def row_ids_between(connection: Connection, since: datetime | None, until: datetime | None = None) -> range:
     """Return the row IDs of the events added in this period, with a margin of a few seconds on each side."""
     first_id = connection.scalar(select(func.min(_event.id))) or 1
-    row_ids = range(first_id, (connection.scalar(select(func.max(_event.id))) or 0) + 1)
-    return range(
-        row_ids.start if since is None else _bisect_by_time(connection, since - _TIME_MARGIN, row_ids),
-        row_ids.stop if until is None else _bisect_by_time(connection, until + _TIME_MARGIN, row_ids),
-    )
+    last_id = connection.scalar(select(func.max(_event.id))) or 0
+    row_ids = range(first_id, last_id + 1)
+
+    start = row_ids.start
+    stop = row_ids.stop
+    if since is not None:
+        start = _bisect_by_time(connection, since - _TIME_MARGIN, row_ids)
+    if until is not None:
+        stop = _bisect_by_time(connection, until + _TIME_MARGIN, row_ids)
+    return range(start, stop)
 
 
 def _bisect_by_time(connection: Connection, timestamp: datetime, row_ids: range) -> int:
@@ -231,8 +260,13 @@ def _bisect_by_time(connection: Connection, timestamp: datetime, row_ids: range)
     while low < high:
         middle = (low + high) // 2
         id_and_time = read_first_event_from(connection, middle)
-        if id_and_time is not None and id_and_time[1] < timestamp:
-            low = id_and_time[0] + 1
+        if id_and_time is None:
+            high = middle
+            continue
+
+        row_id, recorded_at = id_and_time
+        if recorded_at < timestamp:
+            low = row_id + 1
         else:
             high = middle
 
@@ -249,11 +283,14 @@ def scan_newest_first(
     """
 
     def read_next(connection: Connection, boundary_id: int, size: int) -> tuple[int, T]:
-        stop = (connection.scalar(select(func.max(_event.id)).where(_event.id < boundary_id)) or 0) + 1
+        last_id = connection.scalar(select(func.max(_event.id)).where(_event.id < boundary_id)) or 0
+        stop = last_id + 1
         window = range(max(row_ids.start, stop - size), stop)
         return window.start, read_window(connection, window)
 
-    return _scan(transactions, read_next, row_ids.stop, row_ids.start) if row_ids else iter(())
+    if not row_ids:
+        return iter(())
+    return _scan(transactions, read_next, boundary_id=row_ids.stop, end=row_ids.start)
 
 
 def scan_key_newest_first(
@@ -291,7 +328,9 @@ def scan_oldest_first(
         window = range(start, min(row_ids.stop, start + size))
         return window.stop, read_window(connection, window)
 
-    return _scan(transactions, read_next, row_ids.start, row_ids.stop) if row_ids else iter(())
+    if not row_ids:
+        return iter(())
+    return _scan(transactions, read_next, boundary_id=row_ids.start, end=row_ids.stop)
 
 
 def _scan(
@@ -359,7 +398,9 @@ def read_content(connection: Connection, row_id: int) -> EventContent | None:
     row = connection.execute(query.where(_event.id == row_id)).first()
     if row is None:
         return None
-    return EventContent(row[0], row[1], row[2], bytes(row[3] or b""))
+
+    content_type, headers, size, preview = row
+    return EventContent(content_type, headers, size, payload=bytes(preview or b""))
 
 
 def read_attempts(connection: Connection, row_id: int) -> list[FailedAttempt]:

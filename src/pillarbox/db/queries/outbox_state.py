@@ -29,16 +29,16 @@ def read_mode(connection: Connection) -> str:
 
 def read_state(connection: Connection, *names: str) -> tuple[Any, ...] | None:
     """Return these columns, or None if the first of them has never been written."""
-    row = connection.execute(select(*outbox_state.c[names]).where(outbox_state.c[names[0]].is_not(None))).first()
+    is_written = outbox_state.c[names[0]].is_not(None)
+    row = connection.execute(select(*outbox_state.c[names]).where(is_written)).first()
     return None if row is None else tuple(row)
 
 
 def write_state(connection: Connection, **values: Any) -> None:
     """Set these columns, and create the row if necessary. The row stays locked until the transaction ends."""
     row = {"singleton": 1, **values}
-    connection.execute(
-        dialect_of(connection).upsert(outbox_state, [row], lambda new: {name: new[name] for name in row})
-    )
+    upsert = dialect_of(connection).upsert(outbox_state, [row], merge=lambda new: {name: new[name] for name in row})
+    connection.execute(upsert)
 
 
 def record_scheduled_run(connection: Connection, interval: float) -> None:
@@ -48,4 +48,8 @@ def record_scheduled_run(connection: Connection, interval: float) -> None:
 
 def read_scheduled_run(connection: Connection) -> ScheduledRun | None:
     row = read_state(connection, "last_run_at", "run_interval_seconds")
-    return None if row is None else ScheduledRun(clock.aware(row[0]), row[1])
+    if row is None:
+        return None
+
+    ended_at, interval = row
+    return ScheduledRun(clock.aware(ended_at), interval)

@@ -37,9 +37,11 @@ class EventState(NamedTuple):
     def label(self) -> str:
         if self.code == "HANDLED":
             return gettext("handled by {consumer}", consumer=self.consumer)
+
         name = STATE_NAMES.get(self.code, self.code)
         if self.consumer is not None:
             return gettext("{state} in {consumer}", state=name, consumer=self.consumer)
+
         is_ambiguous = self.code in ("DEAD", "RETRY", "HELD", "DISCARDED")
         return gettext("{state} in the relay", state=name) if is_ambiguous else name
 
@@ -63,11 +65,20 @@ class StateCounts(NamedTuple):
     @property
     def waiting(self) -> int | None:
         counts = self.pending, self.retrying, self.held
-        visible = sum(filter(None, counts))
-        return None if self.pending is None and not visible else visible
+        visible = sum(count or 0 for count in counts)
+        if self.pending is None and not visible:
+            return None
+        return visible
 
     @classmethod
     def add_up(cls, parts: Iterable[StateCounts]) -> StateCounts:
         """Add up what is visible. An event counts once for each destination or consumer that has not finished it."""
-        *counts, ages = ([*filter(None, values)] for values in zip(cls(), *parts, strict=True))
-        return cls._make([*map(sum, counts), max(ages, default=None)])
+        parts = list(parts)
+        ages = [part.oldest_age for part in parts if part.oldest_age]
+        return cls(
+            pending=sum(part.pending or 0 for part in parts),
+            retrying=sum(part.retrying or 0 for part in parts),
+            held=sum(part.held or 0 for part in parts),
+            dead_letters=sum(part.dead_letters or 0 for part in parts),
+            oldest_age=max(ages, default=None),
+        )
