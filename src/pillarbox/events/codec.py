@@ -45,12 +45,15 @@ def encode(payload: object, *, event_type: str) -> bytes:
     Raises SerializationError (PB-011), naming the event type and the field.
     """
     body = _encode(payload, event_type, _encode_rejecting_secrets)
-    if (path := _find_colliding_keys(payload)) is not None:
+
+    path = _find_colliding_keys(payload)
+    if path is not None:
         raise SerializationError(
             f"The payload of {event_type!r} would lose a value: two keys in {format_path(path)} become the same string "
             "in JSON.",
             fix='Use keys of one type. For example, do not mix 17 and "17".',
         )
+
     return body
 
 
@@ -60,14 +63,18 @@ def _find_colliding_keys(payload: object) -> tuple[object, ...] | None:
     while pending:
         path, value = pending.pop()
         children = value if type(value) is dict else get_children(value) or {}
-        is_converted = False
+
+        has_converted_key = False
         for name, child in children.items():
-            is_converted = is_converted or type(name) is not str
+            if type(name) is not str:
+                has_converted_key = True
             if type(child) not in _SCALARS:
                 pending.append(((*path, name), child))
 
-        if is_converted and isinstance(value, dict) and len(set(map(_format_key, value))) < len(value):
-            return path
+        if has_converted_key and isinstance(value, dict):
+            json_keys = {_format_key(key) for key in value}
+            if len(json_keys) < len(value):
+                return path
 
     return None
 
@@ -103,9 +110,10 @@ def encode_payload(payload: object, content_type: str, *, event_type: str) -> by
         path = find_difference(payload, _decode(body, cls))
     except Exception as error:  # validators, __post_init__ and __eq__ are the user's code
         field = _find_undecodable_field(cls)
+        location = f"{format_path((field,))}: " if field else ""
         raise SerializationError(
             f"A handler could not decode the payload of {event_type!r} into {cls.__qualname__}: "
-            f"{f'{format_path((field,))}: ' if field else ''}{_describe_error(error)}.",
+            f"{location}{_describe_error(error)}.",
             fix=_ROUND_TRIP_FIX,
         ) from error
 
@@ -174,8 +182,10 @@ def _find_unencodable_field(value: Any, hook: Callable[[Any], object]) -> tuple[
     while len(path) < _MAX_PATH_LENGTH:
         is_model = hasattr(value, "model_dump")
         for name, child in (get_children(value) or {}).items():
-            try:  # Let a Pydantic model encode the field, because the model may have a custom serializer for it.
-                _to_json(value.model_dump(mode="json", include={name}) if is_model else child, hook)
+            try:
+                # Let a Pydantic model encode the field, because the model may have a custom serializer for it.
+                field = value.model_dump(mode="json", include={name}) if is_model else child
+                _to_json(field, hook)
             except _ENCODING_ERRORS:
                 path = (*path, name)
                 value = child
@@ -193,11 +203,16 @@ def _find_undecodable_field(cls: type) -> str | None:
     """Return the name of a field whose type msgspec does not support, because its error does not name the field."""
     if not find_decoding_problem(cls):
         return None
+
     try:
         annotations = get_type_hints(cls)
     except (NameError, TypeError):
         return None
-    return next((name for name in field_names(cls) or () if find_decoding_problem(annotations.get(name, Any))), None)
+
+    for name in field_names(cls) or ():
+        if find_decoding_problem(annotations.get(name, Any)):
+            return name
+    return None
 
 
 def is_json(content_type: str) -> bool:
@@ -278,6 +293,7 @@ def _encode_rejecting_secrets(value: object) -> object:
             masks = ("**********", str(field))
             if any(part in masks for _, part in walk(encoded)):
                 raise ValueError(f"the secret in {format_path(path)} would be replaced by asterisks. {_SECRET_FIX}")
+
     return encoded
 
 
@@ -286,6 +302,7 @@ def _encode_custom_type(value: Decimal | datetime) -> object:
         if not value.is_finite():
             raise ValueError(f"{value} is not valid JSON")
         return str(value)
+
     offset = value.utcoffset()
     if offset is not None and (offset.seconds % 60 or offset.microseconds):
         value = value.astimezone(UTC)  # RFC 3339 cannot express an offset that includes seconds.
@@ -341,6 +358,7 @@ def field_names(cls: Any) -> tuple[str, ...] | None:
         return tuple(field.name for field in cls.__attrs_attrs__)
     if issubclass(cls, tuple):
         return getattr(cls, "_fields", None)
+
     names = getattr(cls, "model_fields", getattr(cls, "__struct_fields__", None))
     return tuple(names) if isinstance(names, (dict, tuple)) else None  # If cls is a metaclass, names is a descriptor.
 
@@ -348,11 +366,13 @@ def field_names(cls: Any) -> tuple[str, ...] | None:
 def get_children(value: Any) -> dict[Any, Any] | None:
     """Return the values inside an object, dict or sequence by field name, key or index; None for other values."""
     cls: Any = type(value)
-    if (names := field_names(cls)) is None:
+    names = field_names(cls)
+    if names is None:
         if isinstance(value, dict):
             return value
-
-        return dict(enumerate(value)) if isinstance(value, (list, tuple)) else None
+        if isinstance(value, (list, tuple)):
+            return dict(enumerate(value))
+        return None
 
     if not hasattr(cls, "__pydantic_validator__") or dataclasses.is_dataclass(cls):
         return {name: getattr(value, name, _MISSING) for name in names}
@@ -393,26 +413,35 @@ def find_difference(sent: Any, received: Any) -> tuple[object, ...] | None:
 
     actual = get_children(received) or {}
     if expected.keys() != actual.keys():
-        return (next(iter(expected.keys() ^ actual.keys())),)
+        unmatched_names = expected.keys() ^ actual.keys()
+        return (next(iter(unmatched_names)),)
 
     for name, value in expected.items():
         if type(value) in _SCALARS:
             if value != actual[name]:
                 return (name,)
-        elif (path := find_difference(value, actual[name])) is not None:
-            return (name, *path)
+        else:
+            path = find_difference(value, actual[name])
+            if path is not None:
+                return (name, *path)
 
     return None
 
 
 def _is_same_kind(sent: object, received: object) -> bool:
     """Return True for the same type, or for a subclass of list or dict (OrderedDict) that decodes to the plain type."""
-    return type(sent) is type(received) or (type(received) in (list, dict) and isinstance(sent, type(received)))
+    if type(sent) is type(received):
+        return True
+    return type(received) in (list, dict) and isinstance(sent, type(received))
 
 
 def format_path(path: tuple[object, ...]) -> str:
     """Name a field for an error message, for example ``field 'lines.0.total'``."""
-    return f"field {'.'.join(map(str, path))[:200]!r}" if path else "the payload"
+    if not path:
+        return "the payload"
+
+    dotted_path = ".".join(map(str, path))
+    return f"field {dotted_path[:200]!r}"
 
 
 # Error messages without payload values --------------------------------------------------------------------------------
@@ -452,6 +481,11 @@ def _format_pydantic_error(error: Any) -> str:
     problems = []
     for problem in error.errors(include_url=False, include_input=False, include_context=False)[:_MAX_PROBLEMS]:
         message = problem["type"] if problem["type"] in _PYDANTIC_ERRORS_WITH_VALUE else problem["msg"]
-        problems.append(f"{'.'.join(map(str, problem['loc'])) or error.title}: {message}")
+        location = ".".join(map(str, problem["loc"])) or error.title
+        problems.append(f"{location}: {message}")
+
     omitted = error.error_count() - len(problems)
-    return "; ".join(problems) + (f"; and {omitted} more" if omitted else "")
+    text = "; ".join(problems)
+    if omitted:
+        text += f"; and {omitted} more"
+    return text

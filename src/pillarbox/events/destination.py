@@ -71,6 +71,7 @@ def Exchange(name: str, routing_key: str) -> Destination:
         raise NoDestinationError(f"Exchange takes two strings, got {name!r} and {routing_key!r}.")
     if not name and not routing_key:
         raise NoDestinationError("The default exchange needs a routing key: the name of the queue.")
+
     check_name("routing key", routing_key, allow_empty=True)
     return Destination(check_name("exchange", name, allow_empty=True), routing_key)
 
@@ -87,7 +88,6 @@ def destinations(to: To) -> tuple[Destination, ...]:
     if isinstance(to, Destination):
         if to.routing_key is None:
             return (Topic(to.name),)
-
         return (Exchange(to.name, to.routing_key),)
 
     if isinstance(to, (list, tuple)):

@@ -68,11 +68,14 @@ class Event(Generic[P]):
 def get_event_type(event: Event[object]) -> EventType:
     """Return the event's type name and version. They default to the values that the payload's class declares."""
     if event.type is not None:
-        return EventType(
-            check_name("event type", event.type), check_version(1 if event.version is None else event.version)
-        )
+        name = check_name("event type", event.type)
+        version = 1 if event.version is None else event.version
+        return EventType(name, check_version(version))
+
     declared = declared_type(type(event.payload))
-    return declared if event.version is None else EventType(declared.name, check_version(event.version))
+    if event.version is None:
+        return declared
+    return EventType(declared.name, check_version(event.version))
 
 
 def to_message(
@@ -96,6 +99,7 @@ def to_message(
 
     type_name, version = get_event_type(event)
     aggregate_type, aggregate_id = _encode_aggregate(event, type_name)
+
     body = event.payload
     if isinstance(body, (bytes, bytearray, memoryview)):
         if not event.content_type:
@@ -119,10 +123,18 @@ def to_message(
         )
 
     key = aggregate_id if event.key is None else check_name("key", event.key)
-    own_headers = {} if event.ordered or key is None else {ORDERED: "false"}
-    if (dead_letter_id := dead_letter_being_reported.get()) is not None:
+    own_headers = {}
+    if not event.ordered and key is not None:
+        own_headers[ORDERED] = "false"
+
+    dead_letter_id = dead_letter_being_reported.get()
+    if dead_letter_id is not None:
         own_headers[DEAD_LETTER_OF] = dead_letter_id
 
+    if event.occurred_at is not None:
+        occurred_at = event.occurred_at
+
+    # This runs for every event, and positional arguments are faster than keywords.
     return Message(
         str(_choose_id(event, event_id)),
         type_name,
@@ -130,7 +142,7 @@ def to_message(
         aggregate_type,
         aggregate_id,
         key,
-        to_utc("occurred_at", occurred_at if event.occurred_at is None else event.occurred_at),
+        to_utc("occurred_at", occurred_at),
         _encode_headers(event.headers, own_headers),
         content_type,
         payload,
@@ -224,9 +236,10 @@ def _encode_headers(headers: Mapping[str, str] | None, own_headers: dict[str, st
         check_name(f"header {name!r}", value, allow_empty=True, max_length=MAX_HEADERS_BYTES)
 
     text = json.dumps({**headers, **own_headers}, ensure_ascii=False, separators=(",", ":"))
-    if len(text.encode()) > MAX_HEADERS_BYTES:
+    size = len(text.encode())
+    if size > MAX_HEADERS_BYTES:
         raise InvalidEventError(
-            f"The headers have {len(text.encode()):,} bytes, the limit is {MAX_HEADERS_BYTES:,}.",
+            f"The headers have {size:,} bytes, the limit is {MAX_HEADERS_BYTES:,}.",
             fix="Move the data into the payload.",
         )
 

@@ -43,8 +43,11 @@ def is_native(headers: Mapping[str, str]) -> bool:
     if ID in headers:
         is_parsed = ORIGINAL in headers and is_derived_id(headers[ID])  # also if a dead letter is published again
         return is_parsed or (headers.keys() >= _OWN_HEADERS and is_uuid(headers[ID]))
+
     source = headers.get(cloudevents.OUTBOX_SOURCE)
-    return source is not None and source == headers.get(cloudevents.SOURCE) and is_uuid(headers.get(_CLOUDEVENT_ID, ""))
+    if source is None or source != headers.get(cloudevents.SOURCE):
+        return False
+    return is_uuid(headers.get(_CLOUDEVENT_ID, ""))
 
 
 def is_unparsed(headers: Mapping[str, str]) -> bool:
@@ -63,22 +66,26 @@ def read_standard_formats(
     fields = {_normalize_name(name): value for name, value in headers.items() if name not in _NOT_FOR_HANDLERS}
     message_id = fields.pop(AMQP_MESSAGE_ID, None)
     amqp_type = fields.pop(AMQP_TYPE, None)
+
     if cloudevents.SPEC_VERSION not in fields:
         if ID in fields:  # the only header that Debezium sends by default
             body = _unwrap_connect_value(body)
-            key = key and _unwrap_connect_key(key)
-
+            if key:
+                key = _unwrap_connect_key(key)
         fields, body = _unwrap_structured_cloudevent(fields, body)
 
     # Spring adds a new `id` header or message ID to each copy that it sends, so the event's own attributes come first.
     attributes = {name: value for name, value in fields.items() if name != ID}
     if cloudevents.is_cloudevent(attributes):
         fields = cloudevents.to_plain(attributes)
-        fields |= {name: attributes.get(name, "") for name in (_CLOUDEVENT_ID, cloudevents.OUTBOX_SOURCE)}
+        for name in (_CLOUDEVENT_ID, cloudevents.OUTBOX_SOURCE):
+            fields[name] = attributes.get(name, "")
+
         if _PARTITION_KEY in fields:
             fields[_PARTITION_KEY] = escape_key(fields[_PARTITION_KEY])
+        if key is None:
+            key = fields.get(_PARTITION_KEY)
 
-        key = fields.get(_PARTITION_KEY) if key is None else key
         if not body and is_json(fields.get(CONTENT_TYPE, JSON)):
             body = b"{}"  # The data is optional.
     elif message_id and not (ID in fields and TYPE in fields):
@@ -88,8 +95,14 @@ def read_standard_formats(
         fields.setdefault(TYPE, amqp_type)
 
     # JSON never starts with a zero byte, but the output of Confluent's serializers does.
-    fields.setdefault(CONTENT_TYPE, fields.pop(MEDIA_TYPE, _BINARY if body.startswith(b"\0") else JSON))
-    fields[OCCURRED_AT] = format_utc(_choose_time(fields.get(OCCURRED_AT), fields.pop(BROKER_TIMESTAMP, None)))
+    guessed_media_type = _BINARY if body.startswith(b"\0") else JSON
+    media_type = fields.pop(MEDIA_TYPE, guessed_media_type)
+    fields.setdefault(CONTENT_TYPE, media_type)
+
+    broker_timestamp = fields.pop(BROKER_TIMESTAMP, None)
+    occurred_at = _choose_time(fields.get(OCCURRED_AT), broker_timestamp)
+    fields[OCCURRED_AT] = format_utc(occurred_at)
+
     if not fields.get(VERSION, "1").isdecimal():  # Another producer's version can be any text, such as "2.1".
         fields["originalSchemaVersion"] = fields.pop(VERSION)
 
@@ -104,11 +117,17 @@ def assign_event_id(fields: dict[str, str], key: str | None, source: str) -> Non
     """
     producer_id = fields[ID]
     cloudevent_source = fields.get(cloudevents.SOURCE)
-    is_cloudevent_id = fields.pop(_CLOUDEVENT_ID, None) == producer_id and bool(cloudevent_source)
-    if fields.pop(cloudevents.OUTBOX_SOURCE, None) == cloudevent_source and is_cloudevent_id and is_uuid(producer_id):
+    cloudevent_id = fields.pop(_CLOUDEVENT_ID, None)
+    outbox_source = fields.pop(cloudevents.OUTBOX_SOURCE, None)
+
+    is_cloudevent_id = cloudevent_id == producer_id and bool(cloudevent_source)
+    if outbox_source == cloudevent_source and is_cloudevent_id and is_uuid(producer_id):
         return  # Another program has converted an outbox's CloudEvent, for example to structured mode.
 
-    topic = None if is_cloudevent_id or is_uuid(producer_id) else fields.get(NATS_SUBJECT, source)
+    topic = None
+    if not is_cloudevent_id and not is_uuid(producer_id):
+        topic = fields.get(NATS_SUBJECT, source)
+
     fields[ID] = derive_id(producer_id, fields.get(TYPE), key, cloudevent_source, topic)
     fields[ORIGINAL_ID] = escape_invalid_bytes(producer_id)
     if cloudevent_source:
@@ -133,37 +152,58 @@ def _normalize_name(name: str) -> str:
 
 def _unwrap_structured_cloudevent(headers: dict[str, str], body: bytes) -> tuple[dict[str, str], bytes]:
     """Convert a structured CloudEvent to binary mode. Only the body identifies one, as many have no content type."""
-    members = _read_json(body, dict[str, msgspec.Raw]) if b'"specversion"' in body else None
-    if not members or not members.keys() >= {"specversion", "source"}:
+    if b'"specversion"' not in body:
+        return headers, body
+
+    members = _read_json(body, dict[str, msgspec.Raw])
+    if not members or "specversion" not in members or "source" not in members:
         return headers, body
 
     members = {name: bytes(value) for name, value in members.items() if bytes(value) != b"null"}
     data = members.pop("data", b"")
     data_base64 = members.pop("data_base64", None)
     attributes = {_normalize_name(f"ce_{name}"): _unquote(value).decode() for name, value in members.items()}
-    content_type = attributes.setdefault(MEDIA_TYPE, _BINARY if data_base64 else JSON)
-    if data_base64:
-        return headers | attributes, b64decode(_unquote(data_base64), validate=True)
 
-    return headers | attributes, data if is_json(content_type) else _unquote(data)
+    default_content_type = _BINARY if data_base64 else JSON
+    content_type = attributes.setdefault(MEDIA_TYPE, default_content_type)
+    if data_base64:
+        payload = b64decode(_unquote(data_base64), validate=True)
+    elif is_json(content_type):
+        payload = data
+    else:
+        payload = _unquote(data)
+
+    return headers | attributes, payload
 
 
 def _unwrap_connect_value(value: bytes) -> bytes:
     """Undo Kafka Connect's JsonConverter, which adds a schema, and writes a JSON column as one string."""
     value = _remove_connect_schema(value)
-    return text if value.startswith(b'"') and is_json_document(text := _unquote(value)) else value
+    if not value.startswith(b'"'):
+        return value
+
+    text = _unquote(value)
+    return text if is_json_document(text) else value
 
 
 def _unwrap_connect_key(key: str) -> str | None:
     if not key.startswith(("{", '"')):
         return key
+
     value = _remove_connect_schema(key.encode())
-    return None if value == b"null" else escape_key(_unquote(value).decode())
+    if value == b"null":
+        return None
+    return escape_key(_unquote(value).decode())
 
 
 def _remove_connect_schema(value: bytes) -> bytes:
-    members = _read_json(value, dict[str, msgspec.Raw]) if value.startswith(b'{"schema":{') else None
-    return bytes(members["payload"]) if members and members.keys() == {"schema", "payload"} else value
+    if not value.startswith(b'{"schema":{'):
+        return value
+
+    members = _read_json(value, dict[str, msgspec.Raw])
+    if members and members.keys() == {"schema", "payload"}:
+        return bytes(members["payload"])
+    return value
 
 
 def _unquote(value: bytes) -> bytes:
@@ -186,11 +226,19 @@ def _read_json(body: bytes, into: Any) -> Any:
 
 def _choose_time(*candidates: str | None) -> datetime:
     """Return the first valid Unix time or RFC 3339 time, or else the current time."""
-    for text in filter(None, candidates):
+    for text in candidates:
+        if not text:
+            continue
+
         with suppress(ValueError, OverflowError, OSError):
             if text.isdecimal():
-                return datetime.fromtimestamp(int(text) / (1 if int(text) < _MAX_UNIX_SECONDS else 1_000), UTC)
+                timestamp = int(text)
+                units_per_second = 1 if timestamp < _MAX_UNIX_SECONDS else 1_000
+                return datetime.fromtimestamp(timestamp / units_per_second, UTC)
+
             # The RabbitMQ source formats a header of the type timestamp as a JSON string.
-            if (time := datetime.fromisoformat(text.strip('"'))).tzinfo:
+            time = datetime.fromisoformat(text.strip('"'))
+            if time.tzinfo:
                 return time.astimezone(UTC)
+
     return datetime.now(UTC)

@@ -80,7 +80,9 @@ def decode_header(name: str, value: bytes) -> str:
     Invalid bytes in an ID or a key become lone surrogates, so that different values stay different.
     In other headers they become U+FFFD, which handlers can store and log.
     """
-    return value.decode("utf-8", "surrogateescape" if name.lower() in _IDENTITY_HEADERS else "replace")
+    if name.lower() in _IDENTITY_HEADERS:
+        return value.decode("utf-8", "surrogateescape")
+    return value.decode("utf-8", "replace")
 
 
 def escape_invalid_bytes(text: str) -> str:
@@ -108,7 +110,15 @@ def is_uuid(text: str) -> bool:
 
 def read_creation_time(event_id: str) -> float | None:
     """Return the Unix time in a version 7 UUID, or None for any other ID."""
-    return (UUID(event_id).int >> 80) / 1_000 if is_uuid(event_id) and UUID(event_id).version == 7 else None
+    if not is_uuid(event_id):
+        return None
+
+    uuid = UUID(event_id)
+    if uuid.version != 7:
+        return None
+
+    milliseconds = uuid.int >> 80
+    return milliseconds / 1_000
 
 
 def is_derived_id(text: str) -> bool:
@@ -117,7 +127,8 @@ def is_derived_id(text: str) -> bool:
 
 def read_event_id(headers: Mapping[str, str]) -> str:
     """Return the ID in the headers of a plain message or a CloudEvent, or an empty string if there is none."""
-    return storable_id(headers.get(NAMES[_ID] if is_cloudevent(headers) else _ID, ""))
+    name = NAMES[_ID] if is_cloudevent(headers) else _ID
+    return storable_id(headers.get(name, ""))
 
 
 def storable_id(event_id: str) -> str:
@@ -130,14 +141,18 @@ def storable_id(event_id: str) -> str:
 
 def derive_id_from_content(headers: Mapping[str, str], body: bytes, key: str | None, source: str) -> str:
     """Return an ID for a message that has none, so that a redelivery gets the same one."""
-    sent_headers = sorted(header for header in headers.items() if header[0] != UNPARSED_AT)
-    return f"no-id~{sha256(json.dumps([sent_headers, key, source]).encode() + body).hexdigest()[:40]}"
+    sent_headers = sorted((name, value) for name, value in headers.items() if name != UNPARSED_AT)
+    content = json.dumps([sent_headers, key, source]).encode() + body
+    digest = sha256(content).hexdigest()
+    return f"no-id~{digest[:40]}"
 
 
 def derive_id(producer_id: str, *scope: str | None) -> str:
     """Return an ID that is equal for two calls only if all their arguments are equal."""
     # Inboxes store the result, so never change this calculation. Otherwise they would not recognize earlier events.
-    return derived_id_prefix(producer_id) + sha256(json.dumps([producer_id, *scope]).encode()).hexdigest()[:40]
+    prefix = derived_id_prefix(producer_id)
+    content = json.dumps([producer_id, *scope]).encode()
+    return prefix + sha256(content).hexdigest()[:40]
 
 
 def derived_id_prefix(producer_id: str) -> str:

@@ -137,8 +137,10 @@ def from_wire(
     Raises:
         DeserializationError: The headers that identify an event are missing or malformed (PB-016).
     """
-    headers = headers if isinstance(headers, dict) else dict(headers)
+    if not isinstance(headers, dict):
+        headers = dict(headers)
     plain_headers = headers.copy() if ID in headers else to_plain(headers)  # A CloudEvent has no such header.
+
     try:
         event_id = storable_id(plain_headers.pop(ID))
         event_type = plain_headers.pop(TYPE)
@@ -168,7 +170,12 @@ def from_wire(
     aggregate_id = plain_headers.pop(AGGREGATE_ID, None)
     key = plain_headers.pop(KEY, key)
     plain_headers.pop(ORDERED, None)
-    user_headers = json.dumps(plain_headers, ensure_ascii=False, separators=(",", ":")) if plain_headers else None
+
+    user_headers = None
+    if plain_headers:
+        user_headers = json.dumps(plain_headers, ensure_ascii=False, separators=(",", ":"))
+
+    # This runs for every event, and positional arguments are faster than keywords.
     return Message(
         event_id,
         event_type,

@@ -27,7 +27,9 @@ def key_hash_of(key: str | None, event_id: str, *, ordered: bool = True) -> int:
     """Return the hash that determines an event's partition and order. An unordered event uses the hash of its ID."""
     if key is None:
         return hash_of(event_id)
-    return hash_of(key) if ordered else hash_of(event_id) | UNORDERED
+    if not ordered:
+        return hash_of(event_id) | UNORDERED
+    return hash_of(key)
 
 
 def is_ordered(key: str | None, key_hash: int) -> bool:

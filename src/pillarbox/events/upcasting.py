@@ -81,13 +81,14 @@ def needs_upcast(into: object, event_type: str, version: int) -> bool:
         NewerSchemaVersionError: The payload is newer than the class, which does not accept newer versions (PB-017).
     """
     declared = find_declared_type(into)
-    if declared is None or not isinstance(into, type) or declared.name != event_type or version == declared.version:
+    if declared is None or not isinstance(into, type):
+        return False
+    if declared.name != event_type or version == declared.version:
         return False
 
     if version > declared.version:
         if accepts_newer(into):
             return False
-
         raise NewerSchemaVersionError(
             f"The event has version {version} of {event_type!r}, but this consumer supports up to {declared.version}."
         )
@@ -117,11 +118,14 @@ def upcast(into: type, payload: Any, version: int) -> Any:
     upcasters = get_upcasters(into)
     # ``version`` comes from the message, so it can be a huge negative number. Looping over every version from there
     # could take hours, so loop over the registered upcasters instead.
-    for from_version in sorted(number for number in upcasters if version <= number < declared_type(into).version):
+    from_versions = sorted(number for number in upcasters if version <= number < declared_type(into).version)
+
+    for from_version in from_versions:
+        convert = upcasters[from_version]
         try:
-            payload = upcasters[from_version](payload)
+            payload = convert(payload)
         except Exception as error:  # The user's function can raise anything.
-            name = getattr(upcasters[from_version], "__qualname__", repr(upcasters[from_version]))
+            name = getattr(convert, "__qualname__", repr(convert))
             raise DeserializationError(
                 f"The upcaster {name} from version {from_version} failed: {type(error).__name__}: {error_text(error)}.",
                 fix="Fix the upcaster and replay the dead letter.",

@@ -102,7 +102,8 @@ class SchemaRegistry:
 
             subject = codec._get_subject(cls)
             try:
-                self._prefixes[cls] = codec._fetch_prefix(cls, self._get_client(), subject, register, normalize)
+                client = self._get_client()
+                self._prefixes[cls] = codec._fetch_prefix(cls, client, subject, register=register, normalize=normalize)
             except MissingDependencyError:
                 raise
             except Exception as error:  # The client passes on the HTTP library's errors.
@@ -113,7 +114,7 @@ class SchemaRegistry:
                 ) from error
 
     def _get_client(self) -> Any:
-        """A forked process needs its own connections. It could otherwise read the answer to another's request."""
+        """Return this process's client. With a shared one, a forked process could read the answer meant for another."""
         return self._create_client(os.getpid())
 
     def _get_prefix(self, cls: type) -> bytes:
@@ -167,6 +168,7 @@ class AvroCodec:
         no_rules = RuleRegistry()  # type: ignore[no-untyped-call]
         # Without a subject, the serializer does not ask for a schema ID.
         offline = {"subject.name.strategy": lambda *_: None, "schema.id.serializer": lambda value, *_: value}
+
         try:
             text = schema.strip() if isinstance(schema, str) else json.dumps(schema)
             parsed = parse_schema(json.loads(text))
@@ -290,7 +292,9 @@ class ProtobufCodec:
                 from confluent_kafka.schema_registry.serde import SchemaId
 
             # The library would need minutes to read an endless integer.
-            body = body[SchemaId("PROTOBUF").from_bytes(BytesIO(body[:_MAX_PREFIX_BYTES])).tell() :]
+            head = BytesIO(body[:_MAX_PREFIX_BYTES])
+            prefix_length = SchemaId("PROTOBUF").from_bytes(head).tell()
+            body = body[prefix_length:]
 
         message = cast("Any", into).FromString(body)
         if not message.IsInitialized():
@@ -317,6 +321,7 @@ class ProtobufCodec:
             "auto.register.schemas": register,
             "normalize.schemas": normalize,
         }
+
         no_rules = RuleRegistry()  # type: ignore[no-untyped-call]
         serialize = ProtobufSerializer(empty, client, settings, rule_registry=no_rules)
         return cast("bytes", serialize(empty(), SerializationContext("", MessageField.VALUE)))
@@ -327,8 +332,11 @@ def _check_client_settings(settings: Mapping[str, Any]) -> None:
     urls = [url.strip() for url in str(settings["url"]).split(",")]
     if not all(url.startswith(("http://", "https://", "mock://")) for url in urls):
         raise ValueError("the URL must start with http:// or https://")
-    if any(url.startswith("http://") for url in urls) and any(name.startswith("ssl.") for name in settings):
+
+    has_http_url = any(url.startswith("http://") for url in urls)
+    if has_http_url and any(name.startswith("ssl.") for name in settings):
         raise ValueError("an http:// URL does not use TLS, so the ssl settings would be ignored")
+
     if not isinstance(settings["timeout"], int | float) or settings["timeout"] <= 0:
         raise ValueError("timeout must be a positive number of seconds")
 

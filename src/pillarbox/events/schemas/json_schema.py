@@ -24,7 +24,8 @@ def generate_schema(cls: Any, prefix: str, mode: SchemaMode) -> tuple[Schema, di
     models: list[type] = []
 
     def add_definitions(name_prefix: str, schemas: dict[str, Schema]) -> None:
-        definitions.update({name_prefix + name: _to_draft_7(schema) for name, schema in schemas.items()})
+        for name, schema in schemas.items():
+            definitions[name_prefix + name] = _to_draft_7(schema)
 
     def describe_model(model: Any) -> Schema:
         if not hasattr(model, "model_json_schema"):
@@ -53,8 +54,10 @@ def _to_draft_7(schema: Any) -> Any:
     for keyword, value in schema.items():
         if keyword in _SCHEMAS_BY_NAME:
             converted[keyword] = {name: _to_draft_7(item) for name, item in value.items()}
+        elif keyword in _LITERAL_VALUES:
+            converted[keyword] = value
         elif keyword != "discriminator":  # The libraries use OpenAPI's form. Each member's tag identifies it anyway.
-            converted[keyword] = value if keyword in _LITERAL_VALUES else _to_draft_7(value)
+            converted[keyword] = _to_draft_7(value)
 
     if "prefixItems" in converted:
         converted["additionalItems"] = converted.get("items", True)

@@ -63,20 +63,26 @@ class SchemaLookups:
 
     def _get(self, request: Request) -> Any:
         problem = "too many other lookups are running"
-        if request not in self._answers and (lookup := self._find_or_start(request)):
-            self._wait_for(lookup)
-            problem = lookup.problem
         if request not in self._answers:
-            raise SchemaLookupError(f"The registry did not return the schema {request[1]!r:.200}: {problem}.")
+            lookup = self._find_or_start(request)
+            if lookup is not None:
+                self._wait_for(lookup)
+                problem = lookup.problem
+
+        if request not in self._answers:
+            _method, identifier, *_ = request
+            raise SchemaLookupError(f"The registry did not return the schema {identifier!r:.200}: {problem}.")
+
         return self._answers[request]
 
     def _find_or_start(self, request: Request) -> _Lookup | None:
         with self._lock:
             now = time.monotonic()
             self._lookups = {other: lookup for other, lookup in self._lookups.items() if lookup.expires_at > now}
+
             running = sum(not lookup.finished.is_set() for lookup in self._lookups.values())
             if request not in self._lookups and running < MAX_RUNNING:
-                lookup = _Lookup(now + WAIT_SECONDS, now + ABANDON_SECONDS)
+                lookup = _Lookup(wait_until=now + WAIT_SECONDS, expires_at=now + ABANDON_SECONDS)
                 create_thread(target=self._run, args=(request, lookup), name="pillarbox-registry", daemon=True).start()
                 self._lookups[request] = lookup
 
@@ -84,7 +90,11 @@ class SchemaLookups:
 
     def _wait_for(self, lookup: _Lookup) -> None:
         """Wait only while the registry works. Otherwise a thousand unknown IDs would occupy every worker in turn."""
-        while not lookup.finished.is_set() and (now := time.monotonic()) >= self._no_waiting_until:
+        while not lookup.finished.is_set():
+            now = time.monotonic()
+            if now < self._no_waiting_until:
+                return
+
             if now >= lookup.wait_until:
                 self._no_waiting_until = now + FAILURE_SECONDS
             elif in_greenlet():  # The caller is an async consumer, whose event loop must keep running.
@@ -104,11 +114,14 @@ class SchemaLookups:
             self._answers[request] = answer
         except Exception as error:  # noqa: BLE001 - `_get` raises it. The client passes on the HTTP library's errors.
             lookup.problem = describe_error(error)
-            lookup.expires_at = self._no_waiting_until = time.monotonic() + FAILURE_SECONDS
+            retry_at = time.monotonic() + FAILURE_SECONDS
+            lookup.expires_at = retry_at
+            self._no_waiting_until = retry_at
 
         lookup.finished.set()
 
 
 def describe_error(error: Exception) -> str:
     status = getattr(error, "http_status_code", None)  # The client puts it last, where a long message would lose it.
-    return f"{f'HTTP {status}' if status else type(error).__name__}: {error!s:.300}".rstrip(".")
+    kind = f"HTTP {status}" if status else type(error).__name__
+    return f"{kind}: {error!s:.300}".rstrip(".")
