@@ -33,6 +33,7 @@ def import_object(path: str) -> object:
     module_name, colon, attribute = path.partition(":")
     if not colon or not module_name or not attribute:
         raise ObjectImportError(f"{path!r} does not name a module and an attribute.")
+
     if "" not in sys.path:
         sys.path.insert(0, "")  # Python does not put the working directory on the path of a console script.
 
@@ -48,7 +49,8 @@ def import_object(path: str) -> object:
 
 def _import_module(name: str) -> object:
     try:
-        with nullcontext() if name in sys.modules else allow_logging_setup():
+        logging_setup = nullcontext() if name in sys.modules else allow_logging_setup()
+        with logging_setup:
             return importlib.import_module(name)
     except PillarboxError:
         raise
@@ -62,6 +64,7 @@ def _describe_location(error: Exception) -> str:
     traceback = error.__traceback__
     while traceback is not None and traceback.tb_next is not None:
         traceback = traceback.tb_next
+
     if traceback is None or "importlib" in traceback.tb_frame.f_code.co_filename:
         return ""
     return f" (at {traceback.tb_frame.f_code.co_filename}:{traceback.tb_lineno})"

@@ -105,26 +105,39 @@ def load(
         ConfigError: A key is unknown or a value is invalid (PB-001).
         UntrustedConfigFileError: The file found in `folder` is controlled by another user or would run code (PB-150).
     """
-    explicit_path = file or (Path(environ[_FILE_VARIABLE]) if environ.get(_FILE_VARIABLE) else None)
+    explicit_path = file
+    if not explicit_path and environ.get(_FILE_VARIABLE):
+        explicit_path = Path(environ[_FILE_VARIABLE])
     path = explicit_path or _find_file_and_check_owner(folder or Path())
     file_source = f"file {path}"
+
     _check_keys(application or {}, Config, _APPLICATION_SOURCE)
+    file_values = _read_file(path) if path else {}
+    given_flags = {key: value for key, value in flags.items() if value is not None}
     layers: list[tuple[str, Mapping[str, Any]]] = [
-        (file_source, _read_file(path) if path else {}),
+        (file_source, file_values),
         ("environment", _read_environment(environ)),
         (_APPLICATION_SOURCE, application or {}),
-        ("flag", _nest({key: value for key, value in flags.items() if value is not None})),
+        ("flag", _nest(given_flags)),
     ]
+
     merged: dict[str, Any] = {}
     sources: dict[str, str] = {}
     for name, layer in layers:
         _merge(merged, layer)
-        sources.update({key: _describe_source(name, key) for key, _ in _flatten(layer)})
+        for key, _ in _flatten(layer):
+            sources[key] = _describe_source(name, key)
 
     if path and not explicit_path:
-        _check_runs_no_code(path, {key: value for key, value in _flatten(merged) if sources.get(key) == file_source})
+        used_from_file = {key: value for key, value in _flatten(merged) if sources.get(key) == file_source}
+        _check_runs_no_code(path, used_from_file)
 
-    return LoadedConfig(_validate(merged, sources), sources, tuple(_unknown_variable_warnings(environ)), path)
+    return LoadedConfig(
+        config=_validate(merged, sources),
+        sources=sources,
+        warnings=tuple(_unknown_variable_warnings(environ)),
+        file=path,
+    )
 
 
 def load_in_application(
@@ -158,10 +171,13 @@ def should_run_relay(argument: bool | None, *, default: bool) -> bool:
     """Decide whether to run a relay. ``argument`` takes precedence, then PILLARBOX_RUN_RELAY, then ``default``."""
     if argument is not None:
         return argument
+
     value = os.environ.get(RUN_RELAY_VARIABLE, "").strip().lower()
-    if value not in ("", "1", "true", "0", "false"):
+    if not value:
+        return default
+    if value not in ("1", "true", "0", "false"):
         raise ConfigError(f"{RUN_RELAY_VARIABLE} is {value!r}.", fix="Set it to 1 or 0.")
-    return value in ("1", "true") if value else default
+    return value in ("1", "true")
 
 
 def _validate(values: dict[str, Any], sources: Mapping[str, str]) -> Config:
@@ -177,14 +193,18 @@ def _validate(values: dict[str, Any], sources: Mapping[str, str]) -> Config:
 def _describe_source(layer: str, key: str) -> str:
     if layer == "environment":
         return f"environment {environment_variable(key)}"
-    return f"flag {FLAGS.get(key, key)}" if layer == "flag" else layer
+    if layer == "flag":
+        return f"flag {FLAGS.get(key, key)}"
+    return layer
 
 
 def _mask(key: str, value: object) -> object:
     name = key.rpartition(".")[2]
     if name in ("database", "broker") and value is not None:
         return describe_location(value)
-    return mask_text(value) if isinstance(value, str) else value
+    if isinstance(value, str):
+        return mask_text(value)
+    return value
 
 
 def _merge(target: dict[str, Any], layer: Mapping[str, Any]) -> None:
@@ -204,6 +224,7 @@ def _nest(values: Mapping[str, object], separator: str = ".") -> dict[str, Any]:
         for section in sections:
             level = level.setdefault(section, {})
         level[name] = value
+
     return tree
 
 
@@ -219,8 +240,14 @@ def _suggest(name: str, known_names: list[str]) -> str:
     for setting in CODE_ONLY_SETTINGS:
         if name in (f"consumer.{setting}", environment_variable(f"consumer.{setting}")):
             return f"It can change a guarantee, so set it in code: ConsumerSettings({setting}=...)."
-    matches = difflib.get_close_matches(name if name.startswith(ENV_PREFIX) else name.lower(), known_names, n=1)
-    return f"Did you mean `{matches[0]}`?" if matches else "Remove it."
+
+    if not name.startswith(ENV_PREFIX):
+        name = name.lower()
+
+    matches = difflib.get_close_matches(name, known_names, n=1)
+    if matches:
+        return f"Did you mean `{matches[0]}`?"
+    return "Remove it."
 
 
 # The environment
@@ -228,11 +255,14 @@ def _suggest(name: str, known_names: list[str]) -> str:
 
 def _read_environment(environ: Mapping[str, str]) -> dict[str, Any]:
     known = {environment_variable(key).lower() for key in setting_keys()}
-    values = {
-        name[len(ENV_PREFIX) :].lower(): value.strip()  # A value that came from a secret file may end with a newline.
-        for name, value in environ.items()
-        if value.strip() and (name.lower() in known or _is_outbox_variable(name))
-    }
+
+    values = {}
+    for name, raw_value in environ.items():
+        value = raw_value.strip()  # A value that came from a secret file may end with a newline.
+        if value and (name.lower() in known or _is_outbox_variable(name)):
+            key = name[len(ENV_PREFIX) :].lower()
+            values[key] = value
+
     return _nest(values, "__")
 
 
@@ -259,7 +289,8 @@ def _kubernetes_service_prefixes(environ: Mapping[str, str]) -> Iterator[str]:
     for name in environ:
         service, separator, _ = name.partition("_SERVICE_HOST")
         if separator:
-            yield from (f"{service}_SERVICE_", f"{service}_PORT")
+            yield f"{service}_SERVICE_"
+            yield f"{service}_PORT"
 
 
 # The configuration file
@@ -269,6 +300,7 @@ def _find_file_and_check_owner(folder: Path) -> Path | None:
     path = folder / _FILE_NAME
     if not path.is_file():
         return None
+
     _check_owner(path)
     return path
 
@@ -299,8 +331,10 @@ def _check_keys(values: Mapping[str, Any], model: type[BaseModel], source: Path 
         if key == "outboxes" and isinstance(value, Mapping):
             for outbox, settings in value.items():
                 _check_table(settings, OutboxConfig, source, f"outboxes.{outbox}")
-        elif issubclass(section := type(model.model_fields[name].default), BaseModel):
-            _check_table(value, section, source, key)
+        else:
+            default_type = type(model.model_fields[name].default)
+            if issubclass(default_type, BaseModel):
+                _check_table(value, default_type, source, key)
 
 
 def _check_table(value: object, model: type[BaseModel], source: Path | str, key: str) -> None:
@@ -326,9 +360,9 @@ def _check_owner(path: Path) -> None:
         if owner not in (0, os.geteuid()):
             raise UntrustedConfigFileError(f"{path.absolute()} is owned by another user (UID {owner}).")
 
-    if file_status.st_mode & stat.S_IWOTH or (
-        file_status.st_mode & stat.S_IWGRP and not _is_private_group(file_status.st_gid)
-    ):
+    is_world_writable = file_status.st_mode & stat.S_IWOTH
+    is_group_writable = file_status.st_mode & stat.S_IWGRP
+    if is_world_writable or (is_group_writable and not _is_private_group(file_status.st_gid)):
         raise UntrustedConfigFileError(
             f"{path.absolute()} can be written by other users (mode {stat.S_IMODE(file_status.st_mode):o}).",
             fix=f"Check its contents, then run `chmod go-w {path}`, or pass --config {path}.",
@@ -361,7 +395,8 @@ def _check_runs_no_code(path: Path, settings: Mapping[str, object]) -> None:
     Ownership proves nothing here, because the files of a cloned repository or an unpacked archive belong to the user.
     """
     for key, value in settings.items():
-        if isinstance(value, str) and _runs_code(key.rpartition(".")[2], value.strip()):
+        name = key.rpartition(".")[2]
+        if isinstance(value, str) and _runs_code(name, value.strip()):
             raise UntrustedConfigFileError(
                 f"The setting {key} in {path.absolute()} would run code. A configuration file that is only found in"
                 " the working directory is not allowed to do that."
@@ -377,7 +412,11 @@ def imports_user_code(config: Config) -> bool:
 def _runs_code(name: str, value: str) -> bool:
     """Return whether the value names a Python object to import (`module:attribute`), or makes librdkafka run code."""
     if name == "broker":
-        options = {option.strip() for option, _ in parse_qsl(value.partition("?")[2])}
+        query = value.partition("?")[2]
+        options = {option.strip() for option, _ in parse_qsl(query)}
         is_object = is_import_path(value) and not value.startswith("memory:")
         return is_object or not options.isdisjoint(_KAFKA_CODE_OPTIONS)
-    return (name == "database" and is_import_path(value)) or (name == "archive" and ":" in value)
+
+    if name == "database":
+        return is_import_path(value)
+    return name == "archive" and ":" in value

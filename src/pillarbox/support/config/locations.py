@@ -62,7 +62,10 @@ def describe_location(value: object) -> str:
     url: Any = getattr(value, "url", value)
     if hasattr(url, "render_as_string"):
         url = url.render_as_string(hide_password=False)
-    return mask_whole_url(url) if isinstance(url, str) else f"<{type(value).__name__}>"
+
+    if isinstance(url, str):
+        return mask_whole_url(url)
+    return f"<{type(value).__name__}>"
 
 
 def _check_database(value: object) -> object:

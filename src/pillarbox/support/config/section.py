@@ -32,7 +32,10 @@ class Section(BaseModel):
     @field_validator("*", mode="before")
     @classmethod
     def _refuse_boolean_as_number(cls, value: object, info: ValidationInfo) -> object:
-        """Pydantic would convert `handler_timeout = true` to one second, and `keep = false` to no retention at all."""
+        """Reject true and false for a setting that is not a boolean.
+
+        Pydantic would convert `handler_timeout = true` to one second, and `keep = false` to no retention at all.
+        """
         if isinstance(value, bool) and info.field_name and cls.model_fields[info.field_name].annotation is not bool:
             raise ValueError("It cannot be true or false")
         return value
@@ -58,7 +61,9 @@ class Section(BaseModel):
 def explain(error: ValidationError) -> tuple[str, str, object]:
     """Return the dotted key of the first invalid setting, what is wrong with it, and its value."""
     first = error.errors(include_url=False)[0]
-    return ".".join(map(str, first["loc"])), first["msg"].removeprefix("Value error, "), first["input"]
+    key = ".".join(map(str, first["loc"]))
+    problem = first["msg"].removeprefix("Value error, ")
+    return key, problem, first["input"]
 
 
 def describe_settings(values: Mapping[str, object]) -> str:

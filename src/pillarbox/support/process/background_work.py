@@ -52,9 +52,14 @@ def background_work() -> Iterator[None]:
 @contextmanager
 def application_work() -> Iterator[None]:
     """Interrupt `background_work` for the block, so that the application's code is traced."""
-    context: Any = sys.modules.get("opentelemetry.context") if is_background_work() else None
-    # Another thread may still be importing the module.
-    attached = context.attach(context.Context()) if hasattr(context, "detach") else None
+    context: Any = None
+    if is_background_work():
+        context = sys.modules.get("opentelemetry.context")
+
+    attached = None
+    if hasattr(context, "detach"):  # Another thread may still be importing the module.
+        attached = context.attach(context.Context())
+
     token = _is_background_work.set(False)
     try:
         yield
@@ -67,8 +72,10 @@ def application_work() -> Iterator[None]:
 def _suppress_opentelemetry() -> AbstractContextManager[object]:
     if "opentelemetry" not in sys.modules:
         return nullcontext()
+
     try:
         utilities = import_module("opentelemetry.instrumentation.utils")
     except ImportError:  # No library can be instrumented without this package.
         return nullcontext()
+
     return getattr(utilities, "suppress_instrumentation", nullcontext)()  # It was added in version 0.44.

@@ -44,7 +44,6 @@ def map_concurrently(work: Callable[[A], T], arguments: Mapping[str, A]) -> dict
     threads = [create_thread(target=run, name="pillarbox-outboxes", daemon=True) for _ in range(count)]
     for thread in threads:
         thread.start()
-
     for thread in threads:
         thread.join()
 

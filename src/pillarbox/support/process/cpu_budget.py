@@ -49,7 +49,9 @@ class CpuBudget:
 
     def uncharged_seconds(self) -> float:
         """Return the CPU time of the whole process, minus all charges."""
-        return 0.0 if self._share is None else time.process_time() - self._charged_seconds
+        if self._share is None:
+            return 0.0
+        return time.process_time() - self._charged_seconds
 
     def pause_seconds(self) -> float:
         """Return how long the work has to pause to stay within its share."""

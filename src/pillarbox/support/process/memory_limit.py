@@ -63,6 +63,7 @@ def tuned_memory_management() -> Iterator[None]:
     thresholds = gc.get_threshold()
     gc.freeze()
     gc.set_threshold(50_000)
+
     stopped = threading.Event()
     thread = create_thread(target=_collect_periodically, args=(stopped,), name="pillarbox-gc", daemon=True)
     thread.start()
@@ -91,9 +92,10 @@ def _collect_periodically(stopped: threading.Event) -> None:
 def _read_resource_limits() -> list[int]:
     if sys.platform == "win32":
         return []
+
     import resource
 
-    limits = map(resource.getrlimit, (resource.RLIMIT_AS, resource.RLIMIT_DATA))
+    limits = [resource.getrlimit(resource.RLIMIT_AS), resource.getrlimit(resource.RLIMIT_DATA)]
     return [soft for soft, _ in limits if soft != resource.RLIM_INFINITY]
 
 
@@ -104,11 +106,19 @@ def _read_cgroup_limits() -> Iterator[int]:
     except OSError:  # not Linux
         return
 
-    for _, controllers, path in (line.split(":", 2) for line in lines):
-        if controllers in ("", "memory"):  # "" is cgroups v2, and "memory" is cgroups v1.
-            root, name = (
-                (_CGROUP_ROOT / "memory", "memory.limit_in_bytes") if controllers else (_CGROUP_ROOT, "memory.max")
-            )
-            for group in (PurePosixPath(path), *PurePosixPath(path).parents):
-                with suppress(OSError, ValueError):  # Without a limit, the file contains "max".
-                    yield int((root / str(group).lstrip("/") / name).read_text())
+    for line in lines:
+        _, controllers, path = line.split(":", 2)
+        if controllers == "":  # cgroups v2
+            root = _CGROUP_ROOT
+            name = "memory.max"
+        elif controllers == "memory":  # cgroups v1
+            root = _CGROUP_ROOT / "memory"
+            name = "memory.limit_in_bytes"
+        else:
+            continue
+
+        own_group = PurePosixPath(path)
+        for group in (own_group, *own_group.parents):
+            limit_file = root / str(group).lstrip("/") / name
+            with suppress(OSError, ValueError):  # Without a limit, the file contains "max".
+                yield int(limit_file.read_text())

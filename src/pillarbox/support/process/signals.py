@@ -43,7 +43,10 @@ class StopSignals:
         """Restore the previous signal handlers, or with ``ignore``, ignore both signals from now on."""
         while self._previous_handlers:
             number, previous = self._previous_handlers.popitem()
-            signal.signal(number, signal.SIG_IGN if ignore else previous or signal.SIG_DFL)
+            if ignore:
+                signal.signal(number, signal.SIG_IGN)
+            else:
+                signal.signal(number, previous or signal.SIG_DFL)
 
     def wait_for_duplicates(self) -> None:
         """Wait until no copy of the first signal is expected. After `uninstall`, a copy would end the process."""
@@ -56,6 +59,7 @@ class StopSignals:
             self._duplicates_until = now + _DUPLICATE_SECONDS
         elif now < self._duplicates_until:
             return
+
         self._handler(number)
 
     def _block(self) -> None:
@@ -63,7 +67,11 @@ class StopSignals:
             self._forking_thread.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
 
     def _unblock(self) -> None:
-        if sys.platform != "win32" and (mask := vars(self._forking_thread).pop("mask", None)) is not None:
+        if sys.platform == "win32":
+            return
+
+        mask = vars(self._forking_thread).pop("mask", None)
+        if mask is not None:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, set(_STOP_SIGNALS) - mask)
 
     def _reset_child(self) -> None:

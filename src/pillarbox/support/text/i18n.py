@@ -51,10 +51,11 @@ def translate(text: TranslatableText, translations: NullTranslations) -> str:
     else:
         template = translations.ngettext(text.message_id, text.plural_id, text.number)
 
-    arguments = {
-        name: translate(value, translations) if isinstance(value, TranslatableText) else value
-        for name, value in text.arguments.items()
-    }
+    arguments = dict(text.arguments)
+    for name, value in text.arguments.items():
+        if isinstance(value, TranslatableText):
+            arguments[name] = translate(value, translations)
+
     return template.format_map(arguments) if arguments else template
 
 
@@ -70,6 +71,11 @@ def load_catalog(po_file: Traversable) -> GNUTranslations:
 
 def _format(message_id: str, plural_id: str | None, number: int, arguments: dict[str, object]) -> TranslatableText:
     template = message_id if plural_id is None or number == 1 else plural_id
-    text = TranslatableText(template.format_map(arguments) if arguments else template)
-    text.message_id, text.plural_id, text.number, text.arguments = message_id, plural_id, number, arguments
+    english = template.format_map(arguments) if arguments else template
+
+    text = TranslatableText(english)
+    text.message_id = message_id
+    text.plural_id = plural_id
+    text.number = number
+    text.arguments = arguments
     return text

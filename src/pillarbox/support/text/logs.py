@@ -60,9 +60,13 @@ def sanitize(record: logging.LogRecord) -> bool:
     except Exception:  # noqa: BLE001 - a log call must not raise, and the log handler reports this formatting error
         return True
 
-    safe = printable(mask_text(message)) + ("…" if len(message) > MAX_TEXT else "")
+    safe = printable(mask_text(message))
+    if len(message) > MAX_TEXT:
+        safe += "…"
+
     if safe != message:  # Keep the format string when possible, because error trackers use it to group records.
-        record.msg, record.args = safe, ()
+        record.msg = safe
+        record.args = ()
 
     if record.exc_info and record.exc_info[1] is not None:
         # logging.Formatter prefers exc_text to exc_info.
@@ -73,9 +77,14 @@ def sanitize(record: logging.LogRecord) -> bool:
 
 def safe_traceback(error: BaseException, first_entry: TracebackType | None = None) -> str:
     """Format a traceback. Each line has a prefix, so that an exception's message cannot imitate a log line."""
-    parts = traceback.format_exception(type(error), error, first_entry or error.__traceback__)[-_MAX_TRACEBACK_LINES:]
-    # Limit the lines of each part, so that one long exception message cannot displace the rest of the traceback.
-    lines = [line for part in parts for line in mask_text(part).rstrip("\n").split("\n", _MAX_TRACEBACK_LINES // 10)]
+    parts = traceback.format_exception(type(error), error, first_entry or error.__traceback__)
+
+    lines = []
+    for part in parts[-_MAX_TRACEBACK_LINES:]:
+        masked = mask_text(part).rstrip("\n")
+        # Limit the lines of each part, so that one long exception message cannot displace the rest of the traceback.
+        lines += masked.split("\n", _MAX_TRACEBACK_LINES // 10)
+
     return "\n".join(f"  | {printable(line)}" for line in lines[-_MAX_TRACEBACK_LINES:])
 
 
@@ -99,7 +108,9 @@ class LogRateLimiter:
 
         if logged_at is None and len(self._subjects) >= MAX_LOG_SUBJECTS:
             self._subjects = {
-                key: entry for key, entry in self._subjects.items() if now - entry[0] < LOG_REPEAT_INTERVAL
+                key: (last_line_at, count)
+                for key, (last_line_at, count) in self._subjects.items()
+                if now - last_line_at < LOG_REPEAT_INTERVAL
             }
             if len(self._subjects) >= MAX_LOG_SUBJECTS:
                 self._subjects.clear()

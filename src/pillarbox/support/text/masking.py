@@ -73,7 +73,12 @@ def mask_whole_url(url: str) -> str:
     """
     url = url.strip()
     if url.lower().startswith("database+"):  # The database broker, followed by the URL of its database.
-        return url[:9] + (MASK if url[9:].lower().startswith("database+") else mask_whole_url(url[9:]))
+        broker_prefix = url[: len("database+")]
+        database_url = url.removeprefix(broker_prefix)
+        if database_url.lower().startswith("database+"):
+            return broker_prefix + MASK
+        return broker_prefix + mask_whole_url(database_url)
+
     if url in ("", "database") or _OBJECT_NAME.fullmatch(url) or (":" in url and _are_hosts(url)):
         return url
 
@@ -81,6 +86,7 @@ def mask_whole_url(url: str) -> str:
     prefix = match[0] if match else ""
     scheme = prefix.partition(":")[0].partition("+")[0].lower()
     rest = url[len(prefix) :]
+
     if scheme in _FILE_SCHEMES and (not prefix.endswith("//") or rest.startswith("/") or "@" not in rest):
         path, separator, query = rest.partition("?")
         return prefix + path + separator + _mask_query(query)
@@ -88,16 +94,21 @@ def mask_whole_url(url: str) -> str:
     if not prefix.endswith("//"):
         return MASK
 
+    return prefix + _mask_after_scheme(rest, scheme)
+
+
+def _mask_after_scheme(rest: str, scheme: str) -> str:
+    """Mask the part of a server's URL that follows "://"."""
     # A password may contain an unescaped "/", "?" or "@", so the credentials end at the last "@".
     credentials, at_sign, location = rest.rpartition("@")
     # If the last "@" is inside an option, as in "?password=a@b", what looks like the host may be part of a secret.
     if "=" in credentials.partition("?")[2]:
-        return prefix + MASK
+        return MASK
 
     location, separator, query = location.partition("?")
     hosts, slash, path = location.partition("/")
     if not _are_hosts(hosts):
-        return prefix + MASK
+        return MASK
 
     path = slash + path
     path_may_be_shown = scheme in _NAMED_PATH_SCHEMES or hosts in _DOCUMENTATION_HOSTS
@@ -105,7 +116,7 @@ def mask_whole_url(url: str) -> str:
         path = f"/{MASK}"
 
     user_info = _mask_credentials(credentials, scheme) + at_sign if at_sign else ""
-    return prefix + user_info + hosts + path + separator + _mask_query(query)
+    return user_info + hosts + path + separator + _mask_query(query)
 
 
 def mask_text(text: str, limit: int = MAX_TEXT) -> str:
@@ -115,10 +126,14 @@ def mask_text(text: str, limit: int = MAX_TEXT) -> str:
     'cannot reach amqp://app:***@mq/shop, or /hook?sig=***'
     """
     head = text[:limit]
-    if len(text) > limit and head[-1:].strip():
+    may_have_cut_word = len(text) > limit and head[-1:].strip()
+    if may_have_cut_word:
         # If a URL is cut off before its "@", its credentials look like a host, so hide everything after "://".
-        _, separator, partial_url = head.rsplit(maxsplit=1)[-1].partition("://")
-        head = head.removesuffix(partial_url) + (separator and MASK)
+        last_word = head.rsplit(maxsplit=1)[-1]
+        _, separator, partial_url = last_word.partition("://")
+        if separator:
+            head = head.removesuffix(partial_url) + MASK
+
     return _POSSIBLE_SECRET.sub(_mask_match, head)[:limit]
 
 
@@ -132,7 +147,17 @@ def printable(text: str) -> str:
     """
     if text.isprintable():
         return text
-    return "".join(char if char.isprintable() else " " if char.isspace() else ascii(char)[1:-1] for char in text)
+
+    parts = []
+    for char in text:
+        if char.isprintable():
+            parts.append(char)
+        elif char.isspace():
+            parts.append(" ")
+        else:
+            parts.append(ascii(char)[1:-1])  # The escape sequence, without its quotes.
+
+    return "".join(parts)
 
 
 def printable_json(text: str) -> str:
@@ -152,26 +177,34 @@ def _json_escape(char: str) -> str:
 
 
 def _are_hosts(text: str) -> bool:
-    return all(map(_HOST.fullmatch, text.split(",")))
+    return all(_HOST.fullmatch(host) for host in text.split(","))
 
 
 def _mask_credentials(credentials: str, scheme: str) -> str:
     user, colon, password = credentials.partition(":")
     user_may_be_shown = scheme in _DATABASE_SCHEMES or (password and not scheme.startswith("http"))
-    return user + (colon and colon + MASK) if user_may_be_shown and _USER.fullmatch(user) else MASK
+    if not user_may_be_shown or not _USER.fullmatch(user):
+        return MASK
+    return f"{user}:{MASK}" if colon else user
 
 
 def _mask_query(query: str) -> str:
+    if not query:
+        return ""
+
     parts = []
     after_secret = False
-    for option in query.split("&") if query else ():
+    for option in query.split("&"):
         name, equals, value = option.partition("=")
         if equals and _is_safe_option(name, value):
             parts.append(option)
             continue
 
         # After a hidden value, an unknown name may be the rest of a password that contains "&".
-        parts.append(f"{name}={MASK}" if equals and not after_secret and _OPTION_NAME.fullmatch(name) else MASK)
+        if equals and not after_secret and _OPTION_NAME.fullmatch(name):
+            parts.append(f"{name}={MASK}")
+        else:
+            parts.append(MASK)
         after_secret = True
 
     return "&".join(parts)
@@ -190,6 +223,11 @@ def _is_safe_option(name: str, value: str) -> bool:
 def _mask_match(match: re.Match[str]) -> str:
     if match["keyword"]:
         return match["keyword"] + MASK
+
     text = match[0].rstrip(_PUNCTUATION)
-    masked = mask_whole_url(text) if match["url"] else text[0] + _mask_query(text[1:])
-    return masked + match[0][len(text) :]
+    punctuation = match[0][len(text) :]
+    if match["url"]:
+        return mask_whole_url(text) + punctuation
+
+    separator = text[0]
+    return separator + _mask_query(text[1:]) + punctuation

@@ -48,10 +48,17 @@ def adapt_commands(text: str) -> str:
 
 
 def _adapt_command(name: str, rest: str) -> str:
-    accepted = _ACCEPTED_OPTIONS.get(name, _ACCEPTED_OPTIONS.get(name.split()[0], ("--config", *_OUTBOX_OPTIONS)))
+    group = name.split()[0]
+    accepted_by_group = _ACCEPTED_OPTIONS.get(group, ("--config", *_OUTBOX_OPTIONS))
+    accepted = _ACCEPTED_OPTIONS.get(name, accepted_by_group)
     if any(option in rest for option in _OUTBOX_OPTIONS):  # The command selects its own outbox.
         accepted = tuple(option for option in accepted if option not in _OUTBOX_OPTIONS)
-    options = "".join(f" {option} {shlex.quote(value)}" for option, value in OPTIONS.get() if option in accepted)
+
+    options = ""
+    for option, value in OPTIONS.get():
+        if option in accepted:
+            options += f" {option} {shlex.quote(value)}"
+
     return f"{PROGRAM.get()} {name}{options}{rest}"
 
 
@@ -61,7 +68,11 @@ def counted(number: int, singular: str, plural: str = "") -> str:
     >>> counted(1, "event"), counted(2000, "batch", "batches")
     ('1 event', '2,000 batches')
     """
-    return f"{number:,} {singular if number == 1 else plural or singular + 's'}"
+    if number == 1:
+        return f"{number:,} {singular}"
+
+    noun = plural or f"{singular}s"
+    return f"{number:,} {noun}"
 
 
 def age(seconds: float | None) -> str:
@@ -72,9 +83,11 @@ def age(seconds: float | None) -> str:
     """
     if seconds is None:
         return "-"
+
     for unit, unit_seconds in (("day", 86_400), ("hour", 3_600), ("minute", 60)):
         if seconds == unit_seconds:
             return f"1 {unit}"
         if seconds >= 2 * unit_seconds:
             return f"{round(seconds / unit_seconds, 1):g} {unit}s"
+
     return f"{round(seconds, 1):g} s"
