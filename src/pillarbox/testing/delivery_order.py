@@ -55,7 +55,8 @@ def iterate_by_due_time(list_due_events: Callable[[], Sequence[DueEvent]]) -> It
             if event.is_scheduled and event.type_and_key in fired_timers:
                 finished_ids.add(event.id)
 
-        batch = _choose_next([event for event in events if event.id not in finished_ids])
+        unfinished = [event for event in events if event.id not in finished_ids]
+        batch = _choose_next(unfinished)
         if not batch:
             return
 

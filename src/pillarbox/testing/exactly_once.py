@@ -53,11 +53,14 @@ def assert_exactly_once_effect(
     expected_ids = {_normalize_id(event_id) for event_id in expected}
     query = _build_query(effects)
     deadline = time.monotonic() + within
+
     while True:
         counts = Counter(_normalize_id(event_id) for event_id in _read_ids(database, query))
         if counts == Counter(expected_ids):
             return
-        if counts - Counter(expected_ids) or time.monotonic() >= deadline:  # Waiting cannot remove an extra effect.
+
+        extra_effects = counts - Counter(expected_ids)
+        if extra_effects or time.monotonic() >= deadline:  # Waiting cannot remove an extra effect.
             raise AssertionError(_format_failure(expected_ids, counts))
 
         time.sleep(_POLL_INTERVAL)
@@ -65,10 +68,13 @@ def assert_exactly_once_effect(
 
 def _format_failure(expected_ids: set[str], counts: Counter[str]) -> str:
     correct_count = sum(counts[event_id] == 1 for event_id in expected_ids)
-    lines = [f"{correct_count} of {len(expected_ids)} events had their effect exactly once."]
-    lines += _format_ids("missing", sorted(expected_ids - counts.keys()))
+    missing = sorted(expected_ids - counts.keys())
     duplicated = [event_id for event_id in sorted(expected_ids) if counts[event_id] > 1]
-    for category, ids in (("duplicated", duplicated), ("unexpected", sorted(counts.keys() - expected_ids))):
+    unexpected = sorted(counts.keys() - expected_ids)
+
+    lines = [f"{correct_count} of {len(expected_ids)} events had their effect exactly once."]
+    lines += _format_ids("missing", missing)
+    for category, ids in (("duplicated", duplicated), ("unexpected", unexpected)):
         lines += _format_ids(category, [f"{event_id} ({counts[event_id]} times)" for event_id in ids])
     return "\n".join(lines)
 
@@ -76,8 +82,11 @@ def _format_failure(expected_ids: set[str], counts: Counter[str]) -> str:
 def _format_ids(category: str, ids: list[str]) -> list[str]:
     if not ids:
         return []
-    more = f", and {len(ids) - _MAX_LISTED_IDS} more" if len(ids) > _MAX_LISTED_IDS else ""
-    return [f"  {category} ({len(ids)}): {', '.join(ids[:_MAX_LISTED_IDS])}{more}"]
+
+    listed = ", ".join(ids[:_MAX_LISTED_IDS])
+    if len(ids) > _MAX_LISTED_IDS:
+        listed += f", and {len(ids) - _MAX_LISTED_IDS} more"
+    return [f"  {category} ({len(ids)}): {listed}"]
 
 
 def _build_query(effects: Effects) -> Select[Any]:
@@ -85,7 +94,9 @@ def _build_query(effects: Effects) -> Select[Any]:
         return effects
     if isinstance(effects, type):
         return select(effects.event_id)  # Selecting the mapped class itself would return whole objects.
-    return select(effects.c.event_id) if isinstance(effects, FromClause) else select(effects)
+    if isinstance(effects, FromClause):
+        return select(effects.c.event_id)
+    return select(effects)
 
 
 def _read_ids(database: Engine | Connection | Session, query: Select[Any]) -> list[Any]:

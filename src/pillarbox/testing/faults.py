@@ -56,9 +56,11 @@ class PointFault:
     def __call__(self, name: str) -> None:
         if name != self.point:
             return
+
         with self._lock:
             self._remaining -= 1
             triggered = self._remaining == 0
+
         if triggered:
             self._reached.set()
             self._action()
@@ -150,7 +152,6 @@ def _inject(fault: PointFault) -> Iterator[PointFault]:
     def hook(name: str) -> None:
         if previous_hook is not None:
             previous_hook(name)
-
         fault(name)
 
     previous_hook = faultpoints.attach(hook)
@@ -176,19 +177,22 @@ def main(arguments: list[str]) -> None:
     if len(arguments) < required_count or arguments[0] not in ("--kill-at", "--stop-at"):
         sys.exit(_USAGE)
 
-    point, _, times = arguments[1].partition(":")
+    option, point_and_times, *program = arguments
+    point, _, times = point_and_times.partition(":")
     _check_point_name(point)
-    signal_number = SIGKILL if arguments[0] == "--kill-at" else getattr(signal, "SIGSTOP", None)
+
+    signal_number = SIGKILL if option == "--kill-at" else getattr(signal, "SIGSTOP", None)
     if signal_number is None:
         sys.exit("--stop-at needs SIGSTOP, which Windows does not have. Use --kill-at, or run the test in WSL.")
 
     faultpoints.attach(signal_at(point, signal_number, int(times or 1)))
-    if arguments[2] == "-m":
-        sys.argv = arguments[3:]
-        runpy.run_module(arguments[3], run_name="__main__", alter_sys=True)
+
+    if program[0] == "-m":
+        sys.argv = program[1:]
+        runpy.run_module(program[1], run_name="__main__", alter_sys=True)
     else:
-        sys.argv = arguments[2:]
-        runpy.run_path(arguments[2], run_name="__main__")
+        sys.argv = program
+        runpy.run_path(program[0], run_name="__main__")
 
 
 def _check_point_name(point: str) -> None:

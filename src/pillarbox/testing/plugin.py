@@ -41,7 +41,8 @@ def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
         if "pillarbox.core.outbox.after_commit" in sys.modules or "pillarbox.effects" in sys.modules:
             from pillarbox.testing.recorder import adapt_to_outer_transactions
 
-            stack.enter_context(adapt_to_outer_transactions(getattr(item, "funcargs", {}).values()))
+            fixture_values = getattr(item, "funcargs", {}).values()
+            stack.enter_context(adapt_to_outer_transactions(fixture_values))
         yield
 
 
@@ -58,8 +59,11 @@ def pillarbox_outbox() -> Iterator[OutboxRecorder]:
     """
     from pillarbox.testing.recorder import OutboxRecorder
 
-    in_django = "pillarbox.frameworks.django.models" in sys.modules
-    recorder = import_module("pillarbox.frameworks.django.testing").DjangoRecorder() if in_django else OutboxRecorder()
+    if "pillarbox.frameworks.django.models" in sys.modules:
+        recorder = import_module("pillarbox.frameworks.django.testing").DjangoRecorder()
+    else:
+        recorder = OutboxRecorder()
+
     with recorder.listening():
         yield recorder
 
