@@ -12,7 +12,7 @@ from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.db.inspection import is_inbox_only
 from pillarbox.errors import ConfigError
 from pillarbox.support.config.import_path import is_import_path
-from pillarbox.support.config.locations import BrokerValue, BrokerWithOptions, with_options
+from pillarbox.support.config.locations import BrokerValue, BrokerWithOptions, PublisherObject, with_options
 from pillarbox.support.introspection import signature_of
 from pillarbox.wiring.databases import open_installation, open_tables, resolve_database
 from pillarbox.wiring.settings import import_setting, require_setting
@@ -29,10 +29,19 @@ def resolve_broker(config: Config) -> ResolvedBroker:
 
 def import_broker(setting: BrokerValue) -> ResolvedBroker:
     """Resolve a broker in any of its forms. If it is an import path, import the URL or the object that it names."""
-    broker, options = (setting.url, setting.options) if isinstance(setting, BrokerWithOptions) else (setting, None)
-    # A URL such as "memory:name" also looks like an import path.
-    if isinstance(broker, str) and is_import_path(broker) and not find_adapter(broker.partition(":")[0].lower()):
-        broker = cast("str | Publisher", import_setting(broker, "a publisher or URL", _is_broker))
+    broker: str | PublisherObject
+    if isinstance(setting, BrokerWithOptions):
+        broker = setting.url
+        options = setting.options
+    else:
+        broker = setting
+        options = None
+
+    if isinstance(broker, str) and is_import_path(broker):
+        scheme = broker.partition(":")[0].lower()
+        if not find_adapter(scheme):  # A URL such as "memory:name" also looks like an import path.
+            broker = cast("str | Publisher", import_setting(broker, "a publisher or URL", _is_broker))
+
     return ResolvedBroker.of(with_options(broker, options))
 
 
@@ -99,5 +108,9 @@ def list_database_brokers(config: Config) -> list[ResolvedBroker]:
             raise ConfigError(f"This outbox publishes to {recorded}, but no broker is given.", fix="Pass --broker URL.")
 
     broker = resolve_broker(config)
-    own = [replace(ResolvedBroker.of(SCHEME), find_outbox=broker.find_outbox)] if has_outbox else []
-    return [*own, broker] if broker.is_separate_database else own
+    brokers = []
+    if has_outbox:
+        brokers.append(replace(ResolvedBroker.of(SCHEME), find_outbox=broker.find_outbox))
+    if broker.is_separate_database:
+        brokers.append(broker)
+    return brokers

@@ -27,13 +27,13 @@ def open_engine(config: Config, *, pool_size: int = 4, timeouts: Timeouts | None
     database = resolve_database(config)
     url = url_of(database)
     engine = create_own_engine(database, pool_size=pool_size, timeouts=timeouts, table_prefix=config.table_prefix)
+
     try:
         yield engine
     except (SQLAlchemyError, RuntimeError) as error:
         # PyMySQL raises RuntimeError if caching_sha2_password needs the missing package "cryptography".
         if not isinstance(error, SQLAlchemyError) and "cryptography" not in str(error):
             raise
-
         raise translate_error(error, url) from error
     finally:
         engine.dispose()
@@ -86,7 +86,9 @@ def resolve_database(config: Config) -> Database:
     database = require_setting(config.database, "database", "mysql+pymysql://user:password@host/name")
     if isinstance(database, str) and is_import_path(database):
         database = import_setting(database, "an engine or URL", is_database)
-    return cast("Database", database() if callable(database) else database)
+    if callable(database):
+        database = database()
+    return cast("Database", database)
 
 
 def dialect_name(database: Database) -> str:

@@ -49,9 +49,11 @@ class EmbeddedRelay:
     @property
     def database(self) -> Database:
         """The configured database. In test mode, this is the engine that added the most recent event, if any."""
-        if self._last_engine is not None and test_mode.is_enabled():
-            return AsyncEngine(self._last_engine) if self._last_engine.dialect.is_async else self._last_engine
-        return self._configured_database()
+        if self._last_engine is None or not test_mode.is_enabled():
+            return self._configured_database()
+        if self._last_engine.dialect.is_async:
+            return AsyncEngine(self._last_engine)
+        return self._last_engine
 
     @contextmanager
     def running(self, app: Any) -> Iterator[None]:
@@ -109,8 +111,10 @@ class EmbeddedRelay:
     def _start_relay(self, database: Database) -> None:
         self._stop_relay()
         relay = create_embedded_relay(self._load_config(database))
+        # Assign both together, because other threads read them without the lock.
         self.relay, self._relay_url = self._relay_stack.enter_context(relay.running()), url_of(database)
 
     def _stop_relay(self) -> None:
-        self.relay = self._relay_url = None
+        self.relay = None
+        self._relay_url = None
         self._relay_stack.close()

@@ -34,6 +34,7 @@ def load_archive_function(path: str | None) -> ArchiveFunction | None:
 
     if path is None or ":" not in path:
         return None
+
     function = import_object(path)
     if not callable(function):
         raise ObjectImportError(f"{path} is a {type(function).__name__}, not a function.")
