@@ -98,10 +98,13 @@ def send(session: Target | AsyncTarget, actor: Sendable, /, *args: Any, **kwargs
             send(session, send_receipt, order.id)
             send(session, send_survey.message_with_options(args=(order.id,), delay=3_600_000))
     """
+    has_arguments = bool(args or kwargs)
     if isinstance(actor, dramatiq.Actor):
         message = actor.message(*args, **kwargs)
-    elif isinstance(actor, (dramatiq.Message, dramatiq.pipeline)) and not (args or kwargs):
-        message = actor if isinstance(actor, dramatiq.Message) else actor.messages[0]
+    elif isinstance(actor, dramatiq.Message) and not has_arguments:
+        message = actor
+    elif isinstance(actor, dramatiq.pipeline) and not has_arguments:
+        message = actor.messages[0]
     else:
         raise InvalidEventError(
             "send() takes an actor and its arguments, or a message or pipeline without arguments, "
@@ -119,7 +122,9 @@ def send(session: Target | AsyncTarget, actor: Sendable, /, *args: Any, **kwargs
 def _make_event(message: dramatiq.Message[Any]) -> OutgoingEvent:
     available_at = None
     if delay := message.options.get("delay"):
-        available_at = datetime.now(UTC) + (delay if isinstance(delay, timedelta) else timedelta(milliseconds=delay))
+        if not isinstance(delay, timedelta):
+            delay = timedelta(milliseconds=delay)
+        available_at = datetime.now(UTC) + delay
         message = message.copy(options={"delay": None})
 
     try:
@@ -130,14 +135,14 @@ def _make_event(message: dramatiq.Message[Any]) -> OutgoingEvent:
             fix="Pass IDs and plain values, not objects.",
         ) from error
 
+    headers = None
     priority = message.options.get("broker_priority")
-    event = Event(
-        body,
-        id=message.message_id,
-        type=message.actor_name,
-        content_type=JSON if isinstance(dramatiq.get_encoder(), dramatiq.JSONEncoder) else "application/octet-stream",
-        headers=None if priority is None else AmqpProperties(priority=priority).as_header(),
-    )
+    if priority is not None:
+        headers = AmqpProperties(priority=priority).as_header()
+
+    is_json = isinstance(dramatiq.get_encoder(), dramatiq.JSONEncoder)
+    content_type = JSON if is_json else "application/octet-stream"
+    event = Event(body, id=message.message_id, type=message.actor_name, content_type=content_type, headers=headers)
     return OutgoingEvent(event, Exchange("", message.queue_name), available_at)
 
 
@@ -172,6 +177,7 @@ def once(consumer: str, sessions: SessionFactory | None = None) -> Callable[[Fun
         def run(*args: Any, **kwargs: Any) -> Any:
             middleware = _get_middleware()
             message = middleware.get_current_message()
+
             # A direct call, for example from another actor, has no message of its own, so no message ID is recorded.
             ids: list[str] = []
             if message and _implements_actor(function, message.actor_name):
@@ -182,7 +188,10 @@ def once(consumer: str, sessions: SessionFactory | None = None) -> Callable[[Fun
                 handler.transaction(session, ids) as new_ids,
             ):
                 is_duplicate = new_ids != ids
-                result = None if is_duplicate else handler.call(session, args, kwargs)
+                if is_duplicate:
+                    return None
+
+                result = handler.call(session, args, kwargs)
                 if message and ids and result is not None:
                     _check_result_is_not_piped(message)
 
@@ -194,13 +203,17 @@ def once(consumer: str, sessions: SessionFactory | None = None) -> Callable[[Fun
 
 
 def _check_result_is_not_piped(message: dramatiq.Message[Any]) -> None:
-    if target := message.options.get("pipe_target"):
-        options = dramatiq.get_broker().get_actor(message.actor_name).options
-        if not (target["options"].get("pipe_ignore") or options.get("pipe_ignore")):
-            raise InvalidConsumerError(
-                f"{message.actor_name} passes its result down a pipeline, but the result would be lost in a crash.",
-                fix="Return nothing, and call send(session, next_actor, result) in the actor.",
-            )
+    target = message.options.get("pipe_target")
+    if not target:
+        return
+
+    options = dramatiq.get_broker().get_actor(message.actor_name).options
+    is_result_ignored = target["options"].get("pipe_ignore") or options.get("pipe_ignore")
+    if not is_result_ignored:
+        raise InvalidConsumerError(
+            f"{message.actor_name} passes its result down a pipeline, but the result would be lost in a crash.",
+            fix="Return nothing, and call send(session, next_actor, result) in the actor.",
+        )
 
 
 def _implements_actor(function: Function, actor_name: str) -> bool:
@@ -209,7 +222,8 @@ def _implements_actor(function: Function, actor_name: str) -> bool:
     Also return True if no actor matches. The function may then be wrapped by a decorator that does not use
     ``functools.wraps``, which prevents ``unwrap`` from finding it.
     """
-    names = [name for name, actor in dramatiq.get_broker().actors.items() if unwrap(actor.fn) is unwrap(function)]
+    actors = dramatiq.get_broker().actors
+    names = [name for name, actor in actors.items() if unwrap(actor.fn) is unwrap(function)]
     return not names or actor_name in names
 
 
@@ -239,10 +253,12 @@ class DramatiqPublisher(Publisher):
         Returns:
             The identity that the relay compares with the one recorded in the outbox.
         """
-        pool = getattr(getattr(self._broker, "client", None), "connection_pool", None)
+        client = getattr(self._broker, "client", None)
+        pool = getattr(client, "connection_pool", None)
         options = getattr(pool, "connection_kwargs", {})
         if "host" not in options:
             return BrokerIdentity("dramatiq")
+
         address = f"{options['host']}:{options.get('port', 6379)}".lower()
         return BrokerIdentity("dramatiq", (address,), f"database {options.get('db', 0)}")
 

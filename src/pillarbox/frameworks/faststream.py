@@ -139,7 +139,10 @@ class BrokerOutbox:
         if correlation_id:
             all_headers[CORRELATION_ID] = correlation_id
 
-        event = replace(event, headers=all_headers, key=event.key if key is None else key)
+        if key is None:
+            key = event.key
+        event = replace(event, headers=all_headers, key=key)
+
         if to and hasattr(self._broker, "declare_queue"):  # detects RabbitBroker without importing its client
             to = _route_to_queues(to)
 
@@ -150,11 +153,13 @@ class BrokerOutbox:
     def _context_headers(self) -> dict[str, str]:
         """Return the correlation ID and the trace headers of the current message or span."""
         current_message = self._broker.context.get_local("message")
-        headers = {CORRELATION_ID: current_message.correlation_id if current_message else str(uuid4())}
         if current_message:
-            headers.update(
-                {name: current_message.headers[name] for name in _TRACE_HEADERS if name in current_message.headers}
-            )
+            headers = {CORRELATION_ID: current_message.correlation_id}
+            for name in _TRACE_HEADERS:
+                if name in current_message.headers:
+                    headers[name] = current_message.headers[name]
+        else:
+            headers = {CORRELATION_ID: str(uuid4())}
 
         if "opentelemetry.trace" in sys.modules:  # otherwise there cannot be a span
             from opentelemetry.propagate import inject
@@ -168,19 +173,32 @@ def _make_event(message: object) -> Event[Any]:
     with suppress(UndeclaredEventTypeError):
         declared_type(type(message))  # Raises unless the class declares its own event type.
         return Event(message)
+
     name = type(message).__name__
     if isinstance(message, str):
         return Event(message.encode(), type=name, content_type="text/plain")
-    return Event(message, type=name, content_type="application/octet-stream" if isinstance(message, bytes) else None)
+    if isinstance(message, bytes):
+        return Event(message, type=name, content_type="application/octet-stream")
+    return Event(message, type=name)
 
 
 def _route_to_queues(to: To) -> To:
     """Address queue names and ``RabbitQueue`` objects through RabbitMQ's default exchange."""
     from faststream.rabbit import RabbitQueue
 
-    targets: Sequence[Any] = [to] if isinstance(to, (str, Destination)) or not isinstance(to, Sequence) else to
-    targets = [target.name if isinstance(target, RabbitQueue) else target for target in targets]
-    return [Exchange("", target) if isinstance(target, str) else target for target in targets]
+    targets: Sequence[Any] = [to]
+    if isinstance(to, Sequence) and not isinstance(to, (str, Destination)):
+        targets = to
+
+    destinations = []
+    for target in targets:
+        if isinstance(target, RabbitQueue):
+            target = target.name
+        if isinstance(target, str):
+            target = Exchange("", target)
+        destinations.append(target)
+
+    return destinations
 
 
 # Subscribing
@@ -248,7 +266,8 @@ def once(
 
             raise AckMessage
 
-        return _OnceCallWrapper(handler.wraps(run_async if inspect.iscoroutinefunction(function) else run), retry_delay)
+        runner = run_async if inspect.iscoroutinefunction(function) else run
+        return _OnceCallWrapper(handler.wraps(runner), retry_delay)
 
     return decorate
 
@@ -298,13 +317,12 @@ class _OnceCallWrapper(CallWrapper):
         except AckMessage:
             if manual_ack:
                 await message.ack()
-
             raise
         except Exception as error:
             if self._retry_delay is not None and not isinstance(error, IgnoredException):
-                await asyncio.sleep(0 if self.is_test else self._retry_delay)
+                delay = 0 if self.is_test else self._retry_delay
+                await asyncio.sleep(delay)
                 await message.nack()  # otherwise FastStream's default ack_policy would discard the message
-
             raise
 
         if manual_ack:
@@ -318,6 +336,7 @@ class _OnceCallWrapper(CallWrapper):
         raw = message.raw_message
         records = raw if isinstance(raw, (list, tuple)) else [raw] * len(batch)
         ids = [self._read_event_id(headers, record) for headers, record in zip(batch, records, strict=True)]
+
         if not all(ids):
             raise DeserializationError(
                 f"A message for {self._name} has no header {ID!r}, so its duplicates cannot be recognized.",
@@ -333,7 +352,8 @@ class _OnceCallWrapper(CallWrapper):
     def _read_event_id(self, raw_headers: Mapping[str, Any], record: object) -> str:
         """Return the event ID, or an empty string. ``record`` is the message of the broker's client."""
         # Many AMQP producers state the type only in the routing key.
-        raw_headers = {AMQP_TYPE: _read_field(record, "type") or _read_field(record, "routing_key"), **raw_headers}
+        amqp_type = _read_field(record, "type") or _read_field(record, "routing_key")
+        raw_headers = {AMQP_TYPE: amqp_type, **raw_headers}
         headers = {name: _to_text(name, value) for name, value in raw_headers.items() if value is not None}
         if is_native(headers):
             return read_event_id(headers)
@@ -341,7 +361,9 @@ class _OnceCallWrapper(CallWrapper):
         raw_key = _read_field(record, "key") or headers.get(KEY)
         key = escape_key(_to_text(KEY, raw_key)) if raw_key else None
         fields, _, key = read_standard_formats(headers, b"", key)
-        if "\ufffd" in fields.get(ID, "") + fields.get(SOURCE, "") + headers.get(KEY, ""):
+
+        identity_text = fields.get(ID, "") + fields.get(SOURCE, "") + headers.get(KEY, "")
+        if "\ufffd" in identity_text:
             raise DeserializationError(
                 "A message's ID or key is not valid UTF-8. The broker client replaced the invalid bytes, so the message"
                 " cannot be distinguished from other messages.",
@@ -363,8 +385,10 @@ def _read_field(record: object, name: str) -> Any:
 
 
 def _to_text(name: str, value: object) -> str:
-    """On RabbitMQ, a header's value can be of any type."""
-    return decode_header(name, bytes(value)) if isinstance(value, (bytes, bytearray)) else str(value)
+    """Convert a header's value to a string. On RabbitMQ, the value can be of any type."""
+    if isinstance(value, (bytes, bytearray)):
+        return decode_header(name, bytes(value))
+    return str(value)
 
 
 def _take_event_ids() -> list[str]:
@@ -391,7 +415,8 @@ def _remove_duplicates(kwargs: dict[str, Any], ids: list[str], new_ids: list[str
     indexes = [ids.index(event_id) for event_id in new_ids]
     for name, batch in kwargs.items():
         if isinstance(batch, (list, tuple)) and len(batch) == len(ids):
-            return {**kwargs, name: type(batch)(batch[index] for index in indexes)}
+            new_items = type(batch)(batch[index] for index in indexes)
+            return {**kwargs, name: new_items}
 
     raise InvalidHandlerError(
         "Duplicates cannot be removed from a batch, because the handler has no list parameter.",
@@ -405,11 +430,13 @@ def _check_one_session(function: Function, sessions: SessionFactory | None) -> N
     with suppress(NameError):  # Evaluate string annotations, unless they use names that are undefined at runtime.
         parameter = inspect.signature(function, eval_str=True).parameters.get(SESSION_PARAMETER)
 
-    # `Depends` appears either as the parameter's default or inside `Annotated[...]`, which has `__metadata__`.
-    has_dependency = parameter is not None and (
-        parameter.default is not parameter.empty or hasattr(parameter.annotation, "__metadata__")
-    )
-    is_unresolved = parameter is not None and isinstance(parameter.annotation, (str, ForwardRef))
+    has_dependency = False
+    is_unresolved = False
+    if parameter is not None:
+        # `Depends` appears either as the parameter's default or inside `Annotated[...]`, which has `__metadata__`.
+        has_dependency = parameter.default is not parameter.empty or hasattr(parameter.annotation, "__metadata__")
+        is_unresolved = isinstance(parameter.annotation, (str, ForwardRef))
+
     if has_dependency and sessions is not None:
         raise _session_count_error(function, "two sessions")
     if not has_dependency and sessions is None and not is_unresolved:

@@ -31,10 +31,14 @@ class FlaskSessions(HandlerSessions):
 
     @contextmanager
     def around_listeners(self, session: Session) -> Iterator[None]:
-        """After a commit, the listeners have the handler's context variables, and therefore its ``g``."""
+        """Run the session's listeners in an application context.
+
+        After a commit, the listeners already have the handler's context variables, and therefore its ``g``.
+        """
         from flask import has_app_context
 
-        with nullcontext() if has_app_context() else self._app.app_context(), self._use_session(session):
+        context = nullcontext() if has_app_context() else self._app.app_context()
+        with context, self._use_session(session):
             yield
 
     @contextmanager

@@ -55,7 +55,8 @@ _captured_events: ContextVar[list[OutgoingEvent] | None] = ContextVar("pillarbox
 
 def capture_events(signature: Signature) -> tuple[str, list[OutgoingEvent]]:
     """Call ``signature.apply_async()`` without sending anything. Return its `AsyncResult.id` and the unsent events."""
-    for app in (nested.app for nested in walk_signatures(signature)):
+    for nested in walk_signatures(signature):
+        app = nested.app
         if app.conf.task_protocol != 2:
             raise ConfigError("The outbox supports only Celery's task protocol 2.", fix="Remove task_protocol.")
         if not isinstance(app.send_task, _SendTaskInterceptor):
@@ -72,8 +73,12 @@ def capture_events(signature: Signature) -> tuple[str, list[OutgoingEvent]]:
 def walk_signatures(signature: Signature) -> Iterator[Signature]:
     """Yield a signature and all signatures in its chains, groups and chords."""
     yield signature
+
     tasks = getattr(signature, "tasks", ())
-    for nested in (*([tasks] if isinstance(tasks, Signature) else tasks), getattr(signature, "body", None)):
+    if isinstance(tasks, Signature):
+        tasks = [tasks]
+
+    for nested in (*tasks, getattr(signature, "body", None)):
         if isinstance(nested, Signature):
             yield from walk_signatures(nested)
 
@@ -95,12 +100,16 @@ class _SendTaskInterceptor:
             return self._send_task(*args, **options)
 
         event_id = self._ids.new()
-        available_at = self._available_at(options.pop("countdown", None), options.pop("eta", None))
+        available_at = self._available_at(countdown=options.pop("countdown", None), eta=options.pop("eta", None))
+
         # The task ID defaults to the event ID. A task ID that the caller chose is not used as the event ID, because it
         # may repeat or may not be a UUID.
         options["task_id"] = options.get("task_id") or str(event_id)
-        headers = {"eta": available_at and available_at.isoformat(), "ignore_result": options.get("ignore_result")}
+
+        eta = available_at.isoformat() if available_at else None
+        headers = {"eta": eta, "ignore_result": options.get("ignore_result")}
         options["headers"] = headers | (options.get("headers") or {})
+
         # The result backend may be unavailable, so set ignore_result to keep Celery from contacting it. Workers still
         # get the caller's value, from the header. The RPC backend is an exception: it has to declare its reply queue.
         if not isinstance(self._app.backend, RPCBackend):
@@ -111,13 +120,18 @@ class _SendTaskInterceptor:
             producer = _CapturingProducer(real_producer)
             result = self._send_task(*args, producer=producer, **options)
 
-        events.extend(OutgoingEvent(replace(event, id=event_id), to, available_at) for event, to in producer.captured)
+        for event, to in producer.captured:
+            events.append(OutgoingEvent(replace(event, id=event_id), to, available_at))
         return result
 
     def _available_at(self, countdown: float | None, eta: datetime | str | None) -> datetime | None:
         if countdown:
             return datetime.now(UTC) + timedelta(seconds=countdown)
-        return maybe_make_aware(maybe_iso8601(eta), self._app.timezone) if eta else None
+        if not eta:
+            return None
+
+        aware_eta: datetime = maybe_make_aware(maybe_iso8601(eta), self._app.timezone)
+        return aware_eta
 
 
 class _CapturingProducer:
@@ -140,7 +154,12 @@ class _CapturingProducer:
             if options["compression"]:
                 payload, headers["compression"] = compression.compress(payload, options["compression"])
 
-            properties = AmqpProperties(encoding, options.get("priority"), options.get("reply_to"), headers)
+            properties = AmqpProperties(
+                content_encoding=encoding,
+                priority=options.get("priority"),
+                reply_to=options.get("reply_to"),
+                headers=headers,
+            )
             event_headers = properties.as_header()
         except (EncodeError, TypeError) as error:
             raise SerializationError(
@@ -149,11 +168,15 @@ class _CapturingProducer:
             ) from error
 
         event_headers[CORRELATION_ID] = options[CORRELATION_ID]
-        if queue_names := [entity.name for entity in options["declare"] or () if isinstance(entity, Queue)]:
+        declared = options["declare"] or ()
+        queue_names = [entity.name for entity in declared if isinstance(entity, Queue)]
+        if queue_names:
             event_headers[QUEUE_HEADER] = queue_names[0]
 
         event = Event(payload, type=headers["task"], content_type=content_type, headers=event_headers)
-        self.captured.append((event, Exchange(getattr(exchange, "name", exchange), options["routing_key"] or "")))
+        exchange_name = getattr(exchange, "name", exchange)
+        destination = Exchange(exchange_name, options["routing_key"] or "")
+        self.captured.append((event, destination))
 
 
 # From events to the broker
@@ -241,10 +264,12 @@ class CeleryPublisher(Publisher):
         tasks = self._tasks.identity()
         if self._events is None:
             return tasks
+
         events = self._events.publisher.identity()
         # The namespace of `events` comes last, because connecting may extend it.
-        parts = (tasks.namespace, f"events to {BrokerIdentity(events.type, events.addresses)}")
-        return tasks._replace(namespace=", ".join(filter(None, (*parts, events.namespace))))
+        parts = (tasks.namespace, f"events to {BrokerIdentity(events.type, events.addresses)}", events.namespace)
+        namespace = ", ".join(part for part in parts if part)
+        return tasks._replace(namespace=namespace)
 
     def close(self) -> None:
         """Close the connections without waiting for Celery's broker."""
@@ -266,12 +291,13 @@ class CeleryPublisher(Publisher):
 
         # The relay sees the two brokers as one. If one of them is down, report an outage of the destination, so that
         # the relay pauses only the affected destinations and keeps publishing to the other broker.
-        return [
-            replace(outcome, scope="destination")
-            if isinstance(outcome, Unavailable | Unknown) and outcome.scope == "broker"
-            else outcome
-            for outcome in outcomes
-        ]
+        narrowed_outcomes = []
+        for outcome in outcomes:
+            if isinstance(outcome, Unavailable | Unknown) and outcome.scope == "broker":
+                outcome = replace(outcome, scope="destination")
+            narrowed_outcomes.append(outcome)
+
+        return narrowed_outcomes
 
 
 class _LazyPublisher(Publisher):
@@ -317,6 +343,7 @@ class _TaskPublisher(Publisher):
     def _identity(self) -> BrokerIdentity:
         with self._app.connection_for_write() as connection:  # does not connect
             info = connection.info()
+
         # If Celery has several failover URLs, they count as one broker, which the first URL identifies.
         address = f"{info['hostname']}:{info['port']}".rpartition("@")[2].lower()
         namespace = f"{info['transport']} virtual host {info['virtual_host']}"
@@ -340,7 +367,8 @@ class _TaskPublisher(Publisher):
             raise error_class(f"Celery cannot connect to {connection.as_uri()}: {error}") from error
 
     def close(self) -> None:
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             connection.collect()
 
@@ -351,10 +379,13 @@ class _TaskPublisher(Publisher):
 
         headers = json.loads(message.headers or "{}")
         properties = AmqpProperties.read(headers[PROPERTIES])
-        try:
-            declare = [self._app.amqp.queues[headers[QUEUE_HEADER]]] if QUEUE_HEADER in headers else []
-        except KeyError as error:
-            return Rejected(f"task_queues has no queue {error}", scope="route")
+
+        declare = []
+        if QUEUE_HEADER in headers:
+            try:
+                declare.append(self._app.amqp.queues[headers[QUEUE_HEADER]])
+            except KeyError as error:
+                return Rejected(f"task_queues has no queue {error}", scope="route")
 
         self.open()
         connection_errors = (OSError, *self._connection.connection_errors)
@@ -388,7 +419,11 @@ class _TaskPublisher(Publisher):
 def _cause_of(error: BaseException) -> Cause | None:
     """Classify an error by its AMQP reply code. Kombu may have wrapped the client's error in its own."""
     reply_code = getattr(error, "reply_code", None) or getattr(error.__cause__, "reply_code", None)
-    return "access-denied" if reply_code == 403 else "destination-missing" if reply_code == 404 else None
+    if reply_code == 403:
+        return "access-denied"
+    if reply_code == 404:
+        return "destination-missing"
+    return None
 
 
 def _find_events(messages: Sequence[Message]) -> list[int]:
@@ -397,6 +432,8 @@ def _find_events(messages: Sequence[Message]) -> list[int]:
 
 def _is_task(message: Message) -> bool:
     try:
-        return "task" in AmqpProperties.read(json.loads(message.headers or "{}")[PROPERTIES]).headers
+        headers = json.loads(message.headers or "{}")
+        properties = AmqpProperties.read(headers[PROPERTIES])
+        return "task" in properties.headers
     except (KeyError, ValueError):
         return False

@@ -71,6 +71,7 @@ def configure(app: Celery, sessions: SessionFactory | None = None, *, outbox: Ou
 def _get_config(app: Celery) -> _AppConfig:
     if not hasattr(app, "pillarbox_config"):
         configure(app)
+
     config: _AppConfig = app.pillarbox_config
     return config
 
@@ -118,11 +119,10 @@ def delay(session: Target | AsyncTarget, task: Task | Signature, /, *args: Any, 
         if isinstance(sync_session, Session) and not sync_session.in_transaction():
             sync_session.begin()  # an eager task runs after the commit, so there must be a transaction
 
-        return submit(
-            signature,
-            lambda outgoing: outbox.add(sync_session, outgoing.event, outgoing.to, available_at=outgoing.available_at),
-            lambda callback: after_commit(sync_session, callback, fallback="run"),
-        )
+        def add(outgoing: OutgoingEvent) -> None:
+            outbox.add(sync_session, outgoing.event, outgoing.to, available_at=outgoing.available_at)
+
+        return submit(signature, add, on_commit=lambda callback: after_commit(sync_session, callback, fallback="run"))
 
     return run_in_session(session, "delay()", add_to_outbox)
 
@@ -134,7 +134,6 @@ def make_signature(task: Task | Signature, args: tuple[Any, ...], kwargs: dict[s
             raise InvalidEventError(
                 f"delay() takes a {task.subtask_type} without arguments.", fix="Pass the arguments to its tasks."
             )
-
         return task.clone(args, kwargs)
 
     if isinstance(task, Task):
@@ -230,7 +229,9 @@ def once(consumer: str, sessions: SessionFactory | None = None) -> Callable[[Fun
             app = current_task.app if current_task else current_app
             with handler.open_session(sessions or _get_config(app).sessions) as session:
                 return run_once(
-                    consumer, lambda ids: handler.transaction(session, ids), lambda: handler.call(session, args, kwargs)
+                    consumer,
+                    transaction=lambda ids: handler.transaction(session, ids),
+                    work=lambda: handler.call(session, args, kwargs),
                 )
 
         return handler.wraps(run)
@@ -246,7 +247,7 @@ def run_once(consumer: str, transaction: InboxTransaction, work: Callable[[], An
         with transaction([]):
             return work()
 
-    if not (task.request.is_eager or (task.acks_late and task.reject_on_worker_lost)):
+    if not task.request.is_eager and not (task.acks_late and task.reject_on_worker_lost):
         warnings.warn(
             f"{task.name} will be lost if its worker crashes. Set task_acks_late and task_reject_on_worker_lost.",
             PillarboxWarning,
@@ -278,8 +279,10 @@ def run_once(consumer: str, transaction: InboxTransaction, work: Callable[[], An
 
 
 def _is_transient(task: Task, error: Exception) -> bool:
-    if isinstance(error, (DatabaseError, *getattr(task.backend, "connection_errors", ()))):
+    backend_errors = getattr(task.backend, "connection_errors", ())
+    if isinstance(error, (DatabaseError, *backend_errors)):
         return True
+
     causes = (error, error.__cause__)
     return any(cause is not None and classify_error(cause) is not ErrorKind.UNKNOWN for cause in causes)
 
@@ -288,6 +291,7 @@ def _run_unless_duplicate(task: Task, consumer: str, transaction: InboxTransacti
     task_id = storable_id(str(task.request.id))
     # The result backend keeps a second copy of the task's result under this ID. See `_back_up_result`.
     backup_id = str(uuid5(NAMESPACE_OID, f"{consumer} {task_id}"))
+
     with transaction([task_id]) as new_ids:
         if new_ids:
             result = work()
@@ -319,8 +323,11 @@ def _back_up_result(task: Task, backup_id: str, result: Any) -> None:
     if result is None or request.is_eager:
         return
 
-    follow_ups = [*(request.chain or ())[-1:], *(request.callbacks or ()), request.chord]
+    next_in_chain = (request.chain or ())[-1:]  # Celery stores the rest of a chain in reverse order.
+    callbacks = request.callbacks or ()
+    follow_ups = [*next_in_chain, *callbacks, request.chord]
     next_task_needs_result = any(follow_up and not follow_up.get("immutable") for follow_up in follow_ups)
+
     if _backend_stores_results(task):
         if next_task_needs_result or not request.ignore_result:
             data = result.model_dump(mode="json") if hasattr(result, "model_dump") else result  # A Pydantic model.

@@ -30,6 +30,7 @@ class PillarboxConfig(AppConfig):
         checks.register(check_settings, "pillarbox")
         checks.register(check_databases, "pillarbox", checks.Tags.database)
         checks.register(check_databases_by_default)
+
         connection_created.connect(outbox.install_mysql_guard)
         for connection in connections.all(initialized_only=True):
             outbox.install_mysql_guard(connection)
@@ -44,12 +45,14 @@ def install_tables(alias: str, revision: int | None = None) -> None:
     from pillarbox.db.migrations.install import install
 
     vendor = connections[alias].vendor
-    if vendor in ("postgresql", "mysql", "sqlite"):
-        # On MySQL, DDL commits implicitly. That would destroy savepoints, so no atomic block is used there.
-        use_atomic = dialect_of(vendor).has_transactional_ddl
-        borrowed = atomic_engine(alias).begin() if use_atomic else borrow_connection(alias)
-        with borrowed as connection, _use_relay_search_path(connection):
-            install(connection, revision=revision)
+    if vendor not in ("postgresql", "mysql", "sqlite"):
+        return
+
+    # On MySQL, DDL commits implicitly. That would destroy savepoints, so no atomic block is used there.
+    use_atomic = dialect_of(vendor).has_transactional_ddl
+    borrowed = atomic_engine(alias).begin() if use_atomic else borrow_connection(alias)
+    with borrowed as connection, _use_relay_search_path(connection):
+        install(connection, revision=revision)
 
 
 @contextmanager
@@ -78,7 +81,8 @@ def _install_if_migrations_disabled(using: str, **kwargs: Any) -> None:
 
     ``flush`` also sends ``post_migrate``, but without the ``plan`` argument. Nothing is created in that case.
     """
-    disabled = MigrationLoader.migrations_module("pillarbox")[0] is None
+    module_name, _is_explicit = MigrationLoader.migrations_module("pillarbox")
+    disabled = module_name is None
     if disabled and "plan" in kwargs and router.allow_migrate(using, "pillarbox"):
         install_tables(using)
 

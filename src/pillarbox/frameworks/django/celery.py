@@ -127,6 +127,7 @@ def _inbox_transaction(consumer: str, alias: str, ids: list[str]) -> Iterator[li
             records.start(connection)
 
         yield records.new_ids
+
         if connections[alias].needs_rollback:  # Django would roll back without an error.
             raise HandlerEndedTransactionError(
                 "The task returned, but its transaction was broken or closed.",

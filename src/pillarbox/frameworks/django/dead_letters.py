@@ -23,8 +23,8 @@ def dead_letters_for(using: conf.Using = None) -> DeadLetters:
         dead_letters = dead_letters_for()
         dead_letters.replay(dead_letters.find(event_id), by=request.user.username, reason="address corrected")
     """
-    from pillarbox.ops.repair import (
-        wiring as failures,  # Every Django process imports this module, but few need the repair code.
-    )
+    # Every Django process imports this module, but few need the repair code.
+    from pillarbox.ops.repair import wiring
 
-    return failures.dead_letters_for(engines.standalone_engine(conf.resolve_alias(using)))
+    engine = engines.standalone_engine(conf.resolve_alias(using))
+    return wiring.dead_letters_for(engine)

@@ -55,11 +55,12 @@ def _choose_engine(alias: str) -> Engine:
         is_in_test_case = db.atomic_blocks and is_test_case_block(db.atomic_blocks[0])
         if is_in_test_case or (db.vendor == "sqlite" and db.is_in_memory_db()):
             return atomic_engine(alias)
+
     return _get_or_create_engine(alias, connections.settings[alias]["NAME"])
 
 
 def _require_test_database(db: Any) -> None:
-    """A test that may not use the database has no test database. Django refuses to open a cursor in such a test."""
+    """Fail in a test that may not use the database, and so has no test database. Django refuses a cursor there."""
     was_closed = db.connection is None
     db.cursor().close()
     if was_closed:  # Django does not close the connections of other threads before it drops the test database.
@@ -68,5 +69,5 @@ def _require_test_database(db: Any) -> None:
 
 @cache
 def _get_or_create_engine(alias: str, _name: object) -> Engine:
-    """The database's name is part of the cache key, because the test runner changes it."""
+    """Return one engine for each database. Its name is part of the cache key, because the test runner changes it."""
     return engines.standalone_engine(alias)

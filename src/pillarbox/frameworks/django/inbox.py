@@ -64,4 +64,5 @@ def receive_webhook(receiver: WebhookReceiver, request: HttpRequest, *, using: c
                 Shipment.objects.create(order_id=webhook.json()["data"]["id"])
     """
     webhook = receiver.verify(request.headers, request.body)
-    return webhook if once(receiver.consumer, webhook.id, using=using) else None
+    is_new = once(receiver.consumer, webhook.id, using=using)
+    return webhook if is_new else None

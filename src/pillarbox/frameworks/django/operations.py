@@ -27,6 +27,7 @@ class InstallRevision(Operation):
         database = schema_editor.connection
         if not router.allow_migrate(database.alias, app_label):
             return
+
         if not schema_editor.collect_sql:
             install_tables(database.alias, self.revision)
         elif database.vendor in DIALECTS:  # The command is sqlmigrate.

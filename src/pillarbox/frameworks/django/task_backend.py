@@ -115,18 +115,25 @@ class TaskBackend(BaseTaskBackend):
                 fix="Declare it at the top level of a module, with @task as the outermost decorator.",
             )
 
-        result = create_result(task, "", args, kwargs, timezone.now())  # This converts the arguments to JSON data.
+        # This converts the arguments to JSON data.
+        result = create_result(task, result_id="", args=args, kwargs=kwargs, enqueued_at=timezone.now())
+
+        signature = ""
         is_moved = (declared.backend, declared.queue_name) != (self.alias, task.queue_name)
-        signature = create_signer(self.alias, task.queue_name).sign(task.module_path) if is_moved else ""
+        if is_moved:
+            signature = create_signer(self.alias, task.queue_name).sign(task.module_path)
         event = Event(TaskCall(task.module_path, result.args, result.kwargs, signature))
+
         due = task.run_after
-        using = self.options.get("DATABASE")
         if due is not None and timezone.is_naive(due):  # Django allows this if USE_TZ is False.
             due = timezone.make_aware(due, timezone.get_default_timezone())
 
+        using = self.options.get("DATABASE")
+        destination = name_destination(self.alias, task.queue_name)
         try:
-            with nullcontext() if find_atomic_aliases() else transaction.atomic(conf.resolve_alias(using)):
-                queued = outbox.add(event, name_destination(self.alias, task.queue_name), using=using, available_at=due)
+            block = nullcontext() if find_atomic_aliases() else transaction.atomic(conf.resolve_alias(using))
+            with block:
+                queued = outbox.add(event, destination, using=using, available_at=due)
         except (NoTransactionError, EngineMismatchError) as error:
             error.fix = 'Use a backend in TASKS whose "OPTIONS": {"DATABASE": …} is the database of your data.'
             raise
@@ -137,7 +144,7 @@ class TaskBackend(BaseTaskBackend):
 
 
 def name_destination(backend: str, queue: str) -> str:
-    """SQS and SNS do not allow a dot in a name."""
+    """Return the name of the topic for a task queue. It uses hyphens, because SQS and SNS do not allow dots."""
     return f"tasks-{queue}" if backend == "default" else f"tasks-{backend}-{queue}"
 
 
@@ -151,7 +158,8 @@ def find_task(path: str) -> Task[..., Any] | None:
     The name may come from a message, so this runs no code: it neither imports a module nor calls ``__getattr__``.
     """
     module_name, _, name = path.rpartition(".")
-    value: Any = getattr(sys.modules.get(module_name), "__dict__", {}).get(name)
+    module = sys.modules.get(module_name)
+    value: Any = getattr(module, "__dict__", {}).get(name)
     return value if issubclass(type(value), Task) else None  # isinstance would evaluate lazy objects
 
 

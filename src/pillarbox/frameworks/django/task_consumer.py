@@ -100,9 +100,13 @@ class TaskConsumer(Consumer):
             failures=failures,
             broker_options=broker_options,
         )
-        self._queue, self._backend, self._atomic = queue, backend, atomic
+        self._queue = queue
+        self._backend = backend
+        self._atomic = atomic
+
         self.on(TaskCall, atomic=atomic)(self._run_task)
         self._runtime.handlers.has_task = lambda name: find_task(name) is not None
+
         for app in apps.get_app_configs():
             if module_has_submodule(app.module, "tasks"):
                 import_module_attributes(f"{app.name}.tasks")
@@ -120,10 +124,12 @@ class TaskConsumer(Consumer):
 
     def _run_task(self, event: Received[TaskCall]) -> None:
         call = event.payload
-        if (declared := find_task(call.task)) is None:
+        declared = find_task(call.task)
+        if declared is None:
             raise UnknownTaskError(call.task)
 
-        if (declared.backend, declared.queue_name) != (self._backend, self._queue) and not self._is_signed(call):
+        is_moved = (declared.backend, declared.queue_name) != (self._backend, self._queue)
+        if is_moved and not self._is_signed(call):
             raise DeserializationError(
                 f"The task {call.task!r} is declared for the queue {declared.queue_name!r} of the backend "
                 f"{declared.backend!r}, so the consumer {self.name!r} does not run it.",
@@ -134,15 +140,19 @@ class TaskConsumer(Consumer):
         task = declared.using(priority=0, queue_name=self._queue, backend=self._backend)
         sender = type(task.get_backend())
         now = timezone.now()
+
+        # Django counts the attempts by the list of workers. The workers of the earlier attempts are not stored.
+        earlier_workers = [""] * (event.attempt - 1)
+        this_worker = f"{socket.gethostname()[:50]}:{os.getpid()}"
         result = replace(
             create_result(task, event.id, call.args, call.kwargs, event.occurred_at),
             status=TaskResultStatus.RUNNING,
             started_at=now,
             last_attempted_at=now,
-            # Django counts the attempts by this list. The workers of the earlier attempts are not stored.
-            worker_ids=[*[""] * (event.attempt - 1), f"{socket.gethostname()[:50]}:{os.getpid()}"],
+            worker_ids=[*earlier_workers, this_worker],
         )
         signals.task_started.send(sender, task_result=result)
+
         context = [TaskContext(task_result=result)] if task.takes_context else []
         try:
             return_value = task.call(*context, *result.args, **result.kwargs)
@@ -160,6 +170,7 @@ class TaskConsumer(Consumer):
 
         result = replace(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now())
         object.__setattr__(result, "_return_value", return_value)  # Django's own backends set it in the same way.
+
         send_finished = partial(signals.task_finished.send_robust, sender, task_result=result)
         if self._atomic:
             transaction.on_commit(send_finished, conf.resolve_alias(self.using))
@@ -179,5 +190,8 @@ class TaskConsumer(Consumer):
 
 
 def _find_backend(alias: str) -> TaskBackend | None:
-    backend = task_backends[alias] if alias in task_backends.settings else None
+    if alias not in task_backends.settings:
+        return None
+
+    backend = task_backends[alias]
     return backend if isinstance(backend, TaskBackend) else None

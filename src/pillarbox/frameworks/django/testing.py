@@ -38,7 +38,8 @@ class DjangoRecorder(OutboxRecorder):
 
     def _get_schedule(self) -> Schedule:
         schedule = super()._get_schedule()
-        for alias in {alias for alias, row in self._written if row.schedule is not None}:
+        aliases = {alias for alias, row in self._written if row.schedule is not None}
+        for alias in aliases:
             with borrow_connection(alias) as connection:
                 schedule |= read_schedule(connection)
         return schedule
@@ -46,14 +47,20 @@ class DjangoRecorder(OutboxRecorder):
     def _get_events(self) -> list[StoredEvent]:
         rows = {(alias, row.message.event_id): row for alias, row in self._written}
         event_ids = [event_id for _, event_id in rows]
-        stored: set[tuple[str, str]] = set()
-        for alias in {alias for alias, _ in rows}:
-            with borrow_connection(alias) as connection:
-                stored |= {(alias, event_id) for event_id in find_stored_ids(ConnectionExecutor(connection), event_ids)}
+        aliases = {alias for alias, _ in rows}
 
-        return super()._get_events() + [
-            parse_stored_event(*row.message, row.more_destinations) for key, row in rows.items() if key in stored
-        ]
+        stored: set[tuple[str, str]] = set()
+        for alias in aliases:
+            with borrow_connection(alias) as connection:
+                for event_id in find_stored_ids(ConnectionExecutor(connection), event_ids):
+                    stored.add((alias, event_id))
+
+        events = super()._get_events()
+        for key, row in rows.items():
+            if key in stored:
+                events.append(parse_stored_event(*row.message, row.more_destinations))
+
+        return events
 
 
 @contextmanager

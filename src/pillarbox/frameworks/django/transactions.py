@@ -48,11 +48,13 @@ def require_atomic(using: conf.Using, call_name: str) -> Any:
     # With transactions open on several databases, the caller must choose one. The business data may be in any of them,
     # even in a database without an outbox. Watching the SQL statements would not show where the data is written: the
     # write may come after this call, or be hidden in a SELECT that calls a function.
-    if using is None and len(aliases := find_atomic_aliases()) > 1:
-        raise EngineMismatchError(
-            f"{call_name} is inside transactions on {' and '.join(aliases)}, which commit separately.",
-            fix="Name the database that your data is written to: pass using=order, or using='alias'.",
-        )
+    if using is None:
+        aliases = find_atomic_aliases()
+        if len(aliases) > 1:
+            raise EngineMismatchError(
+                f"{call_name} is inside transactions on {' and '.join(aliases)}, which commit separately.",
+                fix="Name the database that your data is written to: pass using=order, or using='alias'.",
+            )
 
     if db.closed_in_transaction:
         raise SessionClosedError(
@@ -84,6 +86,7 @@ def _outside_atomic_error(db: Any, call_name: str) -> OutsideAtomicError:
     fix = "Put the call and your writes in one `with transaction.atomic():` (in async code, inside sync_to_async)."
     if others := find_atomic_aliases():
         fix = f"The open transaction is on {others[0]!r}. If your data is written there, pass using={others[0]!r}."
+
     hint = " (the TestCase's own block does not count)" if db.in_atomic_block else ""
     return OutsideAtomicError(
         f"{call_name} is outside transaction.atomic() on {db.alias!r}{hint}, so it would not commit with your data.",
@@ -121,15 +124,16 @@ class _AtomicMixin(BorrowingMixin):
             use_begin_mode(connections[self.alias], pooled_connection.info.get(BEGIN_OPTION)),
         ):
             block.__enter__()
+
         pooled_connection.info[_BLOCK_KEY] = block, outermost
 
     def do_commit(self, pooled_connection: Any) -> None:
         with _unwrap_driver_errors():
-            _exit_atomic(pooled_connection.info, None)
+            _exit_atomic(pooled_connection.info, failure=None)
 
     def do_rollback(self, pooled_connection: Any) -> None:
         with _unwrap_driver_errors():
-            _exit_atomic(pooled_connection.info, Exception)
+            _exit_atomic(pooled_connection.info, failure=Exception)
 
 
 def _exit_atomic(info: dict[str, Any], failure: type[Exception] | None) -> None:
@@ -172,14 +176,14 @@ def _get_or_create_engine(alias: str, url: URL, mixin: type[BorrowingMixin]) -> 
         attributes["colspecs"] = base.colspecs | {DateTime: _ParsedDateTime}
 
     options = {"use_native_hstore": False} if base.name == "postgresql" else {}
-    dialect = type(base.__name__, (mixin, base), attributes)(dbapi=base.import_dbapi(), **options)
+    dialect_class = type(base.__name__, (mixin, base), attributes)
+    dialect = dialect_class(dbapi=base.import_dbapi(), **options)
 
     def connect() -> Any:
         db = connections[alias]
         with _unwrap_driver_errors():
             if db.connection is not None and not db.in_atomic_block and not db.is_usable():
                 db.close()
-
             db.cursor().close()  # Connects if necessary. Multi-tenant backends also set the search_path here.
 
         return db.connection
@@ -196,6 +200,6 @@ def _get_or_create_engine(alias: str, url: URL, mixin: type[BorrowingMixin]) -> 
     def exit_atomic_on_invalidate(_driver: object, record: Any, _error: object) -> None:
         if _BLOCK_KEY in record.info:
             connections[alias].close()
-            _exit_atomic(record.info, Exception)
+            _exit_atomic(record.info, failure=Exception)
 
     return engine

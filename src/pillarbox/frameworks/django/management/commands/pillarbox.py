@@ -36,6 +36,7 @@ class Command(BaseCommand):
     def handle(self, *arguments: str, **options: Any) -> None:
         routes = conf.current().values["ROUTES"]
         application = Application(engines.project_settings(), discover, routes, engines.find_engine)
+
         try:
             with (
                 redirect_stdout(options.get("stdout") or sys.stdout),
@@ -45,9 +46,9 @@ class Command(BaseCommand):
         except SystemExit as system_exit:
             if system_exit.code == ExitCode.TABLES and "--json" not in arguments:
                 self.stderr.write("  in Django: manage.py migrate")
+
             if system_exit.code and self._is_command_line:
                 raise
-
             if system_exit.code:
                 raise CommandError(
                     f"pillarbox ended with exit code {system_exit.code}.", returncode=int(system_exit.code)
