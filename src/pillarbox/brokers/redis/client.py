@@ -35,7 +35,8 @@ class RedisUrl:
     """
 
     def __init__(self, url: str) -> None:
-        self.parts = parts = urls.parse_broker_url(url, example=_EXAMPLE, default_port=6379)
+        parts = urls.parse_broker_url(url, example=_EXAMPLE, default_port=6379)
+        self.parts = parts
         urls.refuse_unknown_options(parts, OPTIONS)
         if len(parts.hosts) > 1:
             raise InvalidUrlError(
@@ -48,6 +49,7 @@ class RedisUrl:
         self.replicas = None if replicas is None else _parse_number(replicas, "replicas option")
         self.maxmemory_policy = parts.options.get("maxmemory_policy")
         self.durable = urls.parse_bool_option(parts, "durable", default=True)
+
         self._password = urls.load_password(parts)
         if parts.scheme == "rediss":
             urls.load_tls_context(parts)  # This only validates the options, because redis-py reads the files itself.
@@ -56,7 +58,8 @@ class RedisUrl:
 
     def create_connection(self, timeout: float) -> redis.Connection:
         """Create a connection that is not connected yet. It does not retry commands."""
-        (host, port), options = self.parts.hosts[0], self.parts.options
+        host, port = self.parts.hosts[0]
+        options = self.parts.options
         arguments: dict[str, Any] = {
             "host": host,
             "port": port,
@@ -111,7 +114,8 @@ class RedisClient:
 
     def require_success(self, replies: list[Any]) -> list[Any]:
         """Return the replies, or raise BrokerUnavailableError if one of them is an error."""
-        if (error := find_error(replies)) is not None:
+        error = find_error(replies)
+        if error is not None:
             raise self.translate_error(error) from error
         return replies
 
@@ -129,6 +133,7 @@ class RedisClient:
                 self._connection = self.url.create_connection(self.timeout / 2)
                 (info,) = self.require_success(_exchange(self._connection, [("INFO", "server")], deadline))
                 self._require_supported_server(parse_info(info))
+
             return _exchange(self._connection, commands, deadline)
 
     def start(self, command: Command) -> None:
@@ -141,7 +146,8 @@ class RedisClient:
         """Wait for the reply to `start`, and discard it. Return False if it has not arrived after ``timeout``."""
         connection: Any = self._connection
         with self._closing_on_error():
-            if has_reply := bool(connection.can_read(timeout=timeout)):
+            has_reply = bool(connection.can_read(timeout=timeout))
+            if has_reply:
                 connection.read_response()
             return has_reply
 
@@ -218,14 +224,18 @@ def _exchange(connection: Any, commands: Sequence[Command], deadline: float) -> 
 
 def find_error(replies: Sequence[Any]) -> redis.RedisError | None:
     """Return the first reply that is an error."""
-    return next((reply for reply in replies if isinstance(reply, redis.RedisError)), None)
+    for reply in replies:
+        if isinstance(reply, redis.RedisError):
+            return reply
+    return None
 
 
 def is_access_denied(error: Exception) -> bool:
+    if isinstance(error, redis.AuthenticationError | redis.exceptions.NoPermissionError):
+        return True
+
     # A script reports a denied command as an ordinary error.
-    return isinstance(error, redis.AuthenticationError | redis.exceptions.NoPermissionError) or bool(
-        re.search("ACL failure in script|user executing the script can't", str(error))
-    )
+    return bool(re.search("ACL failure in script|user executing the script can't", str(error)))
 
 
 def parse_info(reply: bytes) -> dict[str, str]:

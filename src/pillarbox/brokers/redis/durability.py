@@ -52,12 +52,15 @@ def read_settings(client: RedisClient, deadline: float | None = None) -> ServerS
         "WAITAOF": ("WAITAOF", 0, 0, 1),
     }
     names = [name for name in optional if name not in client.refused_commands]
+
     # The empty transaction proves that this user may use transactions. If MULTI were denied in a real write, the
     # commands after it would run one by one.
     replies = client.send([("INFO",), ("MULTI",), ("EXEC",), *(optional[name] for name in names)], deadline)
     info, _, _ = client.require_success(replies[:3])
+
     accepted = {name: reply for name, reply in zip(names, replies[3:], strict=True) if not isinstance(reply, Exception)}
     client.refused_commands.update(optional.keys() - accepted.keys())
+
     config = {name: value.decode() for name, value in to_dict(accepted.get("CONFIG", ())).items()}
     return ServerSettings(parse_info(info), config, has_waitaof="WAITAOF" in accepted)
 
@@ -67,6 +70,7 @@ def find_problems(settings: ServerSettings, url: RedisUrl) -> Iterator[Problem]:
     if settings.info.get("role") == "slave":
         yield Problem("the server is a read-only replica", "Use the address of the primary.")
         return
+
     yield from _check_eviction(settings.maxmemory_policy or url.maxmemory_policy)
     yield from _check_replicas(settings.info, url.replicas)
     if url.durable:
@@ -91,7 +95,6 @@ def _check_replicas(info: Mapping[str, str], required: int | None) -> Iterator[P
         if connected is not None and connected < required:
             text = f"the server has {counted(connected, 'replica')}, but the URL requires {required}"
             yield Problem(text, "Start the replicas, or lower the URL's replicas option.")
-
         return
 
     if connected is None:
@@ -130,7 +133,8 @@ def _check_persistence(settings: ServerSettings) -> Iterator[Problem]:
 
 
 def _syncs_before_replying(settings: ServerSettings) -> bool:
-    return (settings.config.get("appendfsync"), settings.config.get("no-appendfsync-on-rewrite")) == ("always", "no")
+    config = settings.config
+    return config.get("appendfsync") == "always" and config.get("no-appendfsync-on-rewrite") == "no"
 
 
 def _describe_change(command: str) -> str:
@@ -142,13 +146,20 @@ def wait_commands(url: RedisUrl, settings: ServerSettings, deadline: float) -> l
     milliseconds = max(1, int((deadline - time.monotonic()) * 800))  # This leaves time for the reply.
     if url.durable and settings.has_waitaof:
         return [("WAITAOF", 1, url.replicas or 0, milliseconds)]
-    return [("WAIT", url.replicas, milliseconds)] if url.replicas else []
+    if url.replicas:
+        return [("WAIT", url.replicas, milliseconds)]
+    return []
 
 
 def require_durable(client: RedisClient, replies: list[Any]) -> None:
     """Check the replies to `wait_commands`. These commands report a timeout as a low count, not as an error."""
     for reply in client.require_success(replies):
-        on_disk, replicas = reply if isinstance(reply, list) else (1, reply)
+        if isinstance(reply, list):  # WAITAOF
+            on_disk, replicas = reply
+        else:  # WAIT only counts the replicas.
+            on_disk = 1
+            replicas = reply
+
         if not on_disk:
             raise BrokerUnavailableError(
                 f"{client.name} did not sync its writes to disk in time.",

@@ -29,9 +29,19 @@ def encode_message(message: Message) -> list[bytes]:
 def decode_entry(fields: Fields) -> tuple[dict[str, str], bytes]:
     """Return the headers and the body. If a header is also named ``payload``, the last such field is the body."""
     pairs = list(zip(fields[::2], fields[1::2], strict=True))
-    body_index = next((index for index in reversed(range(len(pairs))) if pairs[index][0] == _PAYLOAD), None)
-    body = b"" if body_index is None else pairs.pop(body_index)[1]
-    headers = {(name := raw_name.decode("utf-8", "replace")): decode_header(name, value) for raw_name, value in pairs}
+    body = b""
+    for index in reversed(range(len(pairs))):
+        raw_name, value = pairs[index]
+        if raw_name == _PAYLOAD:
+            body = value
+            del pairs[index]
+            break
+
+    headers = {}
+    for raw_name, value in pairs:
+        name = raw_name.decode("utf-8", "replace")
+        headers[name] = decode_header(name, value)
+
     return headers, body
 
 

@@ -19,6 +19,7 @@ def read_subscriptions(
     deadline = time.monotonic() + timeout
     names = {destination.name for destination in destinations}
     keys = sorted(names | {source for _, source in consumers})
+
     subscriptions = []
     with closing(RedisClient(url, timeout)) as client:
         types = client.call(*(("TYPE", key) for key in keys), deadline=deadline)
@@ -30,7 +31,7 @@ def read_subscriptions(
                 elif (subscription.consumer, stream) in consumers:
                     subscriptions.append(subscription)
 
-    return SubscriptionReport(subscriptions, [stream for stream in streams if stream in names])
+    return SubscriptionReport(subscriptions, searched=[stream for stream in streams if stream in names])
 
 
 def read_oldest_entry_age(url: str, streams: Sequence[str], timeout: float) -> float:
@@ -38,7 +39,8 @@ def read_oldest_entry_age(url: str, streams: Sequence[str], timeout: float) -> f
     commands = [("XRANGE", stream, "-", "+", "COUNT", 1) for stream in streams]
     with closing(RedisClient(url, timeout)) as client:
         (now, _), *replies = client.call(("TIME",), *commands, deadline=time.monotonic() + timeout)
-    stored_at = [int(entries[0][0].partition(b"-")[0]) / 1000 for entries in replies if entries]
+
+    stored_at = [_first_entry_time_ms(entries) / 1000 for entries in replies if entries]
     return int(now) - min(stored_at, default=int(now))
 
 
@@ -58,13 +60,47 @@ def _read_group(client: RedisClient, stream: str, group: Mapping[str, Any], dead
         deadline=deadline,
     )
     now_ms = int(seconds) * 1000 + int(microseconds) // 1000
+
     # After entries were deleted, Redis reports no lag, and some versions report too much. The length is an upper bound.
-    unread_count = min(length if group["lag"] is None else group["lag"], length) if unread else 0
-    # An entry's ID begins with the time at which the server stored it.
-    oldest_ms = int((pending or unread)[0][0].partition(b"-")[0]) if pending or unread else now_ms
+    if not unread:
+        unread_count = 0
+    elif group["lag"] is None:
+        unread_count = length
+    else:
+        unread_count = min(group["lag"], length)
+
+    oldest_entries = pending or unread
+    oldest_ms = _first_entry_time_ms(oldest_entries) if oldest_entries else now_ms
+
     fields = to_dict(state)
-    leases = {name: map(int, value.split()) for name, value in fields.items() if name.startswith("member:")}
-    hosts = [name.split(":")[1] for name, (renewed, duration) in leases.items() if abs(now_ms - renewed) < duration]
+    hosts = _list_member_hosts(fields, now_ms)
     members = len(hosts) if fields else None  # A group without this state belongs to another program.
-    age = max(0, now_ms - oldest_ms) / 1000
-    return Subscription(consumer, stream, members, group["pending"] + unread_count, age, hosts=sorted(set(hosts)))
+
+    return Subscription(
+        consumer=consumer,
+        source=stream,
+        members=members,
+        waiting=group["pending"] + unread_count,
+        oldest_age=max(0, now_ms - oldest_ms) / 1000,
+        hosts=sorted(set(hosts)),
+    )
+
+
+def _first_entry_time_ms(entries: Sequence[Any]) -> int:
+    """Return when the server stored the first of these entries. An entry's ID begins with that time."""
+    entry_id, *_ = entries[0]
+    return int(entry_id.partition(b"-")[0])
+
+
+def _list_member_hosts(group_state: Mapping[str, bytes], now_ms: int) -> list[str]:
+    """Return the host of each member whose lease has not expired."""
+    hosts = []
+    for name, lease in group_state.items():
+        if not name.startswith("member:"):
+            continue
+
+        renewed_ms, duration_ms = map(int, lease.split())
+        if abs(now_ms - renewed_ms) < duration_ms:
+            hosts.append(name.split(":")[1])
+
+    return hosts

@@ -15,8 +15,6 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-import redis
-
 from pillarbox.brokers.ordering import BlockedKeys, MessageBatch
 from pillarbox.brokers.publishing import (
     BrokerIdentity,
@@ -71,7 +69,9 @@ class RedisPublisher(Publisher):
             return [Unavailable(f"{self._client.name} has not replied to another thread's batch.")] * len(messages)
 
         try:
-            return self._publish(MessageBatch(messages, unordered), self._prepare(deadline), deadline)
+            batch = MessageBatch(messages, unordered)
+            settings = self._prepare(deadline)
+            return self._publish(batch, settings, deadline)
         except BrokerError as error:  # Nothing was written.
             return [Unavailable(str(error), cause=cause_of(error))] * len(messages)
         finally:
@@ -115,9 +115,13 @@ class RedisPublisher(Publisher):
         blocked = BlockedKeys()
         max_bytes = settings.max_field_bytes
         for index, message in enumerate(batch.messages):
-            if blocked and (withheld := blocked.get(batch.ordering_key(index))):
+            withheld = blocked.get(batch.ordering_key(index)) if blocked else None
+            if withheld:
                 batch.outcomes[index] = withheld
-            elif isinstance(fields := _encode(message, max_bytes), Rejected):
+                continue
+
+            fields = _encode(message, max_bytes)
+            if isinstance(fields, Rejected):
                 batch.outcomes[index] = fields
                 blocked.block(batch.ordering_key(index), message)
             else:
@@ -137,13 +141,17 @@ class RedisPublisher(Publisher):
         for stream, stream_entries in entries.items():
             start = len(commands)
             key = stream.encode()
-            commands += [(b"MULTI",), *((b"XADD", key, b"*", *fields) for fields in stream_entries), (b"EXEC",)]
+            commands.append((b"MULTI",))
+            for fields in stream_entries:
+                commands.append((b"XADD", key, b"*", *fields))
+            commands.append((b"EXEC",))
             spans[stream] = slice(start, len(commands))
 
         replies: list[Any] = []
         stored: Outcome = Confirmed()
         try:
-            replies = client.send([*commands, *durability.wait_commands(client.url, settings, deadline)], deadline)
+            wait_commands = durability.wait_commands(client.url, settings, deadline)
+            replies = client.send([*commands, *wait_commands], deadline)
             durability.require_durable(client, replies[len(commands) :])
         except BrokerError as error:
             stored = Unknown(str(error), cause=cause_of(error))
@@ -152,8 +160,12 @@ class RedisPublisher(Publisher):
 
     def _find_failure(self, stream: str, replies: Sequence[Any]) -> Rejected | Unavailable | None:
         """Return the outcome of a transaction that failed. ``replies`` is empty if the server did not reply."""
-        error = replies and (find_error(replies) or find_error(replies[-1]))
-        if not isinstance(error, redis.RedisError):
+        if not replies:
+            return None
+
+        exec_reply = replies[-1]
+        error = find_error(replies) or find_error(exec_reply)
+        if error is None:
             return None
 
         translated = self._client.translate_error(error)
@@ -168,8 +180,11 @@ class RedisPublisher(Publisher):
 def _encode(message: Message, max_bytes: int) -> list[bytes] | Rejected:
     if not message.destination:
         return Rejected("The destination has no name, so it names no stream.", scope="event", certain=True)
+
     fields = encode_message(message)
-    if (size := max(map(len, fields))) > max_bytes:
+    size = max(map(len, fields))
+    if size > max_bytes:
         text = f"The event has {size:,} bytes, but the server's proto-max-bulk-len is {max_bytes:,}."
         return Rejected(text, scope="event", certain=True)
+
     return fields
