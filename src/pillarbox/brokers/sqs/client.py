@@ -43,7 +43,12 @@ def parse_aws_url(url: str) -> AwsUrl:
     example = "sqs://eu-west-1?account=123456789012"
     parts = parse_broker_url(url, example=example, default_port=0)
     refuse_unknown_options(parts, OPTIONS)
-    (region, port), (account, profile, endpoint) = parts.hosts[0], map(parts.options.get, OPTIONS)
+
+    region, port = parts.hosts[0]
+    account = parts.options.get("account")
+    profile = parts.options.get("profile")
+    endpoint = parts.options.get("endpoint")
+
     if parts.user is not None:
         raise InvalidUrlError(
             f"The {parts.scheme}: URL contains credentials.",
@@ -58,7 +63,8 @@ def parse_aws_url(url: str) -> AwsUrl:
 
     # Without an account, credentials of another account would silently use that account's queue of the same name.
     is_local_sqs = parts.scheme == "sqs" and endpoint is not None and not re.search(r"\.(amazon)?aws\b", endpoint)
-    if not re.fullmatch(r"[0-9]{12}", account or "") and not (is_local_sqs and account is None):
+    needs_account = account is not None or not is_local_sqs
+    if needs_account and not re.fullmatch(r"[0-9]{12}", account or ""):
         raise InvalidUrlError(
             f"{parts.redacted} needs an account ID of 12 digits.",
             fix="Add the ID of the AWS account that owns the queues or topics, for example ?account=123456789012.",
@@ -115,7 +121,10 @@ def classify_code(code: str) -> Cause:
     >>> classify_code("AWS.SimpleQueueService.NonExistentQueue"), classify_code("KmsThrottled")
     ('missing', 'throttled')
     """
-    return next((cause for cause, parts in _CODE_PARTS.items() if any(p in code.lower() for p in parts)), "unknown")
+    for cause, parts in _CODE_PARTS.items():
+        if any(part in code.lower() for part in parts):
+            return cause
+    return "unknown"
 
 
 def _classify_error(error: Exception) -> Cause:
@@ -123,6 +132,7 @@ def _classify_error(error: Exception) -> Cause:
         return classify_code(str(error.response.get("Error", {}).get("Code", "")))
     if isinstance(error, _UNREACHABLE):
         return "unreachable"
+
     # Apart from network errors, botocore raises its own errors when it cannot load or refresh the credentials.
     is_local = isinstance(error, exceptions.BotoCoreError) and not isinstance(error, _NETWORK_ERRORS)
     return "credentials" if is_local else "unknown"
@@ -177,13 +187,20 @@ class Client:
     def queue_url(self, name: str, account: str | None = None) -> str:
         """Look up a queue. It belongs to the account of the credentials, unless ``account`` is given."""
         owner = {"QueueOwnerAWSAccountId": account} if account else {}
-        if not (url := self.request("get_queue_url", name, QueueName=name, **owner).get("QueueUrl")):
+        url = self.request("get_queue_url", name, QueueName=name, **owner).get("QueueUrl")
+        if not url:
             raise self.error("unknown", name, "the response has no queue URL. Is the endpoint an SQS server?")
         return str(url)
 
     def topic_arn(self, name: str) -> str:
         prefix = self.url.region.rpartition("-")[0]
-        partition = "aws-cn" if prefix.startswith("cn-") else "aws-us-gov" if prefix.startswith("us-gov") else "aws"
+        if prefix.startswith("cn-"):
+            partition = "aws-cn"
+        elif prefix.startswith("us-gov"):
+            partition = "aws-us-gov"
+        else:
+            partition = "aws"
+
         return f"arn:{partition}:sns:{self.url.region}:{self.url.account}:{name}"
 
     def list_subscribers(self, topic: str) -> list[str]:
@@ -192,8 +209,11 @@ class Client:
         parameters = {"TopicArn": self.topic_arn(topic)}
         while True:
             page = self.request("list_subscriptions_by_topic", topic, **parameters)
-            # A subscription that is not confirmed has the text "PendingConfirmation" in place of an ARN.
-            endpoints += [s["Endpoint"] for s in page.get("Subscriptions", ()) if s["SubscriptionArn"][:4] == "arn:"]
+            for subscription in page.get("Subscriptions", ()):
+                # A subscription that is not confirmed has the text "PendingConfirmation" in place of an ARN.
+                if subscription["SubscriptionArn"].startswith("arn:"):
+                    endpoints.append(subscription["Endpoint"])
+
             if not page.get("NextToken") or len(endpoints) >= 1_000:
                 return endpoints
 
@@ -207,7 +227,8 @@ class Client:
 
     def _boto_client(self) -> Any:
         with self._lock:
-            if (client := self._client) is None:
+            client = self._client
+            if client is None:
                 core = get_session()
                 session = boto3.Session(
                     botocore_session=core, profile_name=self.url.profile, region_name=self.url.region
@@ -242,6 +263,7 @@ def call_all(calls: Sequence[Callable[[], T]], timeout: float) -> list[T | Reque
     results: list[T | RequestError] = [RequestError("unknown", f"AWS did not respond in {timeout:g} s.")] * len(calls)
     finished: SimpleQueue[tuple[int, T | RequestError]] = SimpleQueue()
     deadline = time.monotonic() + timeout
+
     started = 0
     for count in range(len(calls)):
         while started < min(len(calls), count + _MAX_CONCURRENT_CALLS):

@@ -39,13 +39,22 @@ class Encoded(NamedTuple):
 def encode(headers: Mapping[str, str], body: bytes) -> Encoded:
     """Encode a message. The ordering key must be among the headers."""
     values = {name: value for name, value in headers.items() if name in _OWN_ATTRIBUTES and _is_valid_text(value)}
-    if packed := {name: value for name, value in headers.items() if name not in values}:
+    packed = {name: value for name, value in headers.items() if name not in values}
+    if packed:
         values[PACKED] = json.dumps(packed, separators=(",", ":"))
+
     text = body.decode("utf-8", "surrogateescape")
     if not _is_valid_text(text):
-        text, values[BODY_ENCODING] = (b64encode(body).decode(), "base64") if body else ("-", "empty")
+        if body:
+            text = b64encode(body).decode()
+            values[BODY_ENCODING] = "base64"
+        else:
+            text = "-"
+            values[BODY_ENCODING] = "empty"
+
     size = len("".join([text, *values, *values.values()]).encode()) + len("String") * len(values)
-    return Encoded(text, {name: {"DataType": "String", "StringValue": value} for name, value in values.items()}, size)
+    attributes = {name: {"DataType": "String", "StringValue": value} for name, value in values.items()}
+    return Encoded(text, attributes, size)
 
 
 def group_id(key: str) -> str:
@@ -54,7 +63,9 @@ def group_id(key: str) -> str:
     >>> group_id("order-7"), len(group_id("订单 7"))
     ('order-7', 64)
     """
-    return key if _GROUP_ID.fullmatch(key) else sha256(key.encode("utf-8", "surrogatepass")).hexdigest()
+    if _GROUP_ID.fullmatch(key):
+        return key
+    return sha256(key.encode("utf-8", "surrogatepass")).hexdigest()
 
 
 class _SnsAttribute(msgspec.Struct, rename="pascal"):
@@ -77,13 +88,16 @@ def decode(message: Mapping[str, Any]) -> tuple[dict[str, str], bytes]:
     """
     headers = {name: _to_text(name, value) for name, value in message.get("MessageAttributes", {}).items()}
     body: bytes = message.get("Body", "").encode("utf-8", "backslashreplace")
+
     if ID not in headers and PACKED not in headers:
         with suppress(msgspec.DecodeError, RecursionError):  # not an envelope
-            if (envelope := msgspec.json.decode(body, type=_SnsEnvelope)).type == "Notification":
+            envelope = msgspec.json.decode(body, type=_SnsEnvelope)
+            if envelope.type == "Notification":
                 headers |= {name: attribute.value for name, attribute in envelope.message_attributes.items()}
                 body = envelope.message.encode()
 
-    if (encoding := headers.get(BODY_ENCODING)) in ("base64", "empty"):
+    encoding = headers.get(BODY_ENCODING)
+    if encoding in ("base64", "empty"):
         with suppress(ValueError):
             body = b64decode(body, validate=True) if encoding == "base64" else b""
             del headers[BODY_ENCODING]

@@ -94,7 +94,10 @@ class SqsPublisher(Publisher):
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
         check_not_forked(self._pid, f"The {self.service.upper()} publisher")
         batch = ChainedBatch(messages, unordered)
-        return _BatchSender(batch, partial(self._encode, batch), self._send, self.max_bytes).run(self._timeout)
+        sender = _BatchSender(
+            batch, encode_message=partial(self._encode, batch), send=self._send, max_bytes=self.max_bytes
+        )
+        return sender.run(self._timeout)
 
     def close(self) -> None:
         if os.getpid() == self._pid:  # A forked child must not close its parent's connections.
@@ -111,7 +114,9 @@ class SqsPublisher(Publisher):
             )
 
         try:
-            headers = dict(to_headers(message)) | ({} if message.key is None else {KEY: message.key})
+            headers = dict(to_headers(message))
+            if message.key is not None:
+                headers[KEY] = message.key
             body, attributes, size = encode(headers, message.payload)
         except ValueError as error:
             return Rejected(f"the event's headers are invalid: {error}", scope="event", certain=True)
@@ -126,7 +131,12 @@ class SqsPublisher(Publisher):
         parameters = {"Id": str(index), self.body_parameter: body, "MessageAttributes": attributes}
         if message.destination.endswith(".fifo"):
             ordering_key = batch.ordering_key(index)
-            parameters["MessageGroupId"] = group_id(message.event_id if ordering_key is None else ordering_key[1])
+            if ordering_key is None:
+                group_key = message.event_id
+            else:
+                _destination, group_key = ordering_key
+            parameters["MessageGroupId"] = group_id(group_key)
+
             # AWS confirms and discards a message whose deduplication ID it has seen in the last five minutes. With the
             # event ID here, a requeued event would be lost. The consumer's inbox removes the duplicates instead.
             parameters["MessageDeduplicationId"] = os.urandom(16).hex()
@@ -142,12 +152,16 @@ class SqsPublisher(Publisher):
                 error.cause = "missing"
 
             outcome = to_outcome(error)
-            return [Unavailable(outcome.reason) if isinstance(outcome, Unknown) else outcome] * len(entries)
+            if isinstance(outcome, Unknown):  # No message was sent yet.
+                outcome = Unavailable(outcome.reason)
+            return [outcome] * len(entries)
 
         try:
             response = self._send_request(destination, address, [entry.parameters for entry in entries])
         except RequestError as error:
-            return None if error.cause == "invalid" and len(entries) > 1 else [to_outcome(error)] * len(entries)
+            if error.cause == "invalid" and len(entries) > 1:
+                return None
+            return [to_outcome(error)] * len(entries)
 
         outcomes: dict[str, Outcome] = {item["Id"]: Confirmed() for item in response.get("Successful", ())}
         for item in response.get("Failed", ()):
@@ -184,13 +198,17 @@ class SnsPublisher(SqsPublisher):
         self._checked_at: dict[str, float] = {}
 
     def _locate(self, destination: str) -> str:
-        """Also check that the topic has a subscription. Without one, SNS confirms a message and discards it."""
+        """Return the topic's ARN, after checking that the topic has a subscription.
+
+        Without a subscription, SNS confirms a message and discards it.
+        """
         now = time.monotonic()
         if now - self._checked_at.get(destination, float("-inf")) >= SUBSCRIPTION_CHECK_SECONDS:
             if not self._client.list_subscribers(destination):
                 text = f"SNS in {self._client.url.region}: a confirmed subscription to {destination!r} does not exist"
                 raise RequestError("missing", f"{text}, so SNS would discard the event")
             self._checked_at[destination] = now
+
         return self._client.topic_arn(destination)
 
     def _send_request(self, destination: str, address: str, entries: list[dict[str, Any]]) -> dict[str, Any]:
@@ -200,7 +218,9 @@ class SnsPublisher(SqsPublisher):
 def to_outcome(error: RequestError) -> Rejected | Unavailable | Unknown:
     """Return the outcome for the messages of a failed request. Only an invalid message counts as an attempt."""
     # The public error adds advice on credentials and permissions.
-    reason = mask_text(str(error.to_public() if error.cause in ("credentials", "denied") else error))
+    shown_error = error.to_public() if error.cause in ("credentials", "denied") else error
+    reason = mask_text(str(shown_error))
+
     match error.cause:
         case "invalid":
             return Rejected(reason, scope="event", certain=True)
@@ -240,6 +260,7 @@ class _BatchSender:
     def run(self, timeout: float) -> list[Outcome]:
         started = time.monotonic()
         self._enqueue(index for indexes in self._batch.ready().values() for index in indexes)
+
         while True:
             if self._outage is None and time.monotonic() < started + timeout * STOP_SENDING_FRACTION:
                 while self._ready and len(self._in_flight) < CONCURRENT_REQUESTS:
@@ -263,17 +284,23 @@ class _BatchSender:
 
     def _enqueue(self, indexes: Iterable[int]) -> None:
         for index in indexes:
-            if isinstance(entry := self._encode(index), Rejected):
+            entry = self._encode(index)
+            if isinstance(entry, Rejected):
                 self._batch.fail([index], entry)
             else:
-                self._ready.setdefault(self._batch.messages[index].destination, deque()).append(entry)
+                destination = self._batch.messages[index].destination
+                self._ready.setdefault(destination, deque()).append(entry)
 
     def _start_request(self) -> None:
         destination = next(iter(self._ready))
         waiting = self._ready.pop(destination)
+
         entries = [waiting.popleft()]
         size = entries[0].size
-        while waiting and len(entries) < MAX_ENTRIES and (size := size + waiting[0].size) <= self._max_bytes:
+        while waiting and len(entries) < MAX_ENTRIES:
+            size += waiting[0].size
+            if size > self._max_bytes:
+                break
             entries.append(waiting.popleft())
 
         if waiting:
@@ -299,4 +326,5 @@ class _BatchSender:
             if isinstance(outcome, Unavailable | Unknown) and outcome.scope == "broker":
                 self._outage = Unavailable(outcome.reason, cause=outcome.cause)
             elif isinstance(outcome, Unavailable) or rejects_destination(outcome):
-                self._batch.fail([waiting.position for waiting in self._ready.pop(destination, ())], outcome)
+                unsent = self._ready.pop(destination, ())
+                self._batch.fail([waiting.position for waiting in unsent], outcome)

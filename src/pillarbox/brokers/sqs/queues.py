@@ -53,9 +53,11 @@ class Queue(NamedTuple):
     @property
     def redrive_problem(self) -> str:
         """The risk in the queue's redrive policy, or an empty string."""
-        limit = int(json.loads(self.attributes.get("RedrivePolicy") or "{}").get("maxReceiveCount", MIN_RECEIVE_LIMIT))
+        policy = json.loads(self.attributes.get("RedrivePolicy") or "{}")
+        limit = int(policy.get("maxReceiveCount", MIN_RECEIVE_LIMIT))
         if limit >= MIN_RECEIVE_LIMIT:
             return ""
+
         return (
             f"the redrive policy of {self.name} has maxReceiveCount = {limit}. After that many consumer restarts,"
             " SQS moves prefetched events to its own dead-letter queue, and later events overtake them"
@@ -65,7 +67,8 @@ class Queue(NamedTuple):
 def describe_queue(client: Client, name: str, account: str | None = None) -> Queue:
     url = client.queue_url(name, account)
     response = client.request("get_queue_attributes", name, QueueUrl=url, AttributeNames=["All"])
-    if not (attributes := response.get("Attributes")):  # The redrive policy would otherwise seem to be safe.
+    attributes = response.get("Attributes")
+    if not attributes:  # The redrive policy would otherwise seem to be safe.
         raise client.error("unknown", name, "the response has no queue attributes.")
     return Queue(name, url, attributes)
 
@@ -99,15 +102,16 @@ def ensure_owner_queue(client: Client, source: str, consumer: str) -> Queue:
     overwritten by the second one, and cannot be set on a queue of another account.
     """
     name = owner_queue_name(source)
-    if (queue := find_queue(client, name)) is not None:
+    queue = find_queue(client, name)
+    if queue is not None:
         return queue
 
     try:
         created = client.request("create_queue", name, QueueName=name, tags={CONSUMER_TAG: consumer})
     except RequestError:  # AWS reports an error if another consumer has just created the queue.
-        if (queue := find_queue(client, name)) is None:
+        queue = find_queue(client, name)
+        if queue is None:
             raise
-
         return queue
 
     return Queue(name, created["QueueUrl"], {})
@@ -178,8 +182,10 @@ class HeldMessages:
             MessageAttributeNames=["All"],
             MessageSystemAttributeNames=["ApproximateReceiveCount", "MessageGroupId"],
         ).get("Messages", ())
+
         # The timeout started before the response arrived, so do not count on its last tenth.
-        leases = defaultdict[str, Lease](partial(Lease, time.monotonic() + 0.9 * self._visibility_timeout))
+        deadline = time.monotonic() + 0.9 * self._visibility_timeout
+        leases = defaultdict[str, Lease](partial(Lease, deadline))
         received = []
         for message in messages:
             group = message.get("Attributes", {}).get("MessageGroupId") or message["MessageId"]
@@ -223,17 +229,20 @@ class HeldMessages:
         with self._lock:
             self._closed.set()
         self._extender.join(self._timeout)  # A late extension would hide the released messages again.
+
         with self._lock:
             deliveries = [delivery for delivery in self._held if delivery.lease.is_valid]
+
         self._retry_deletions()
         self.release(deliveries)
 
     def _keep_extending(self) -> None:
         while not self._closed.wait(min(self._visibility_timeout / 10, _DELETE_RETRY_SECONDS)):
             now = time.monotonic()
+            due_before = now + 0.7 * self._visibility_timeout
             with self._lock:
                 expired = [delivery for delivery in self._held if delivery.lease.deadline <= now]
-                due = [d for d in self._held if now < d.lease.deadline < now + 0.7 * self._visibility_timeout]
+                due = [delivery for delivery in self._held if now < delivery.lease.deadline < due_before]
 
             if expired:
                 self._forget(expired)
@@ -243,7 +252,9 @@ class HeldMessages:
             with self._lock:
                 failures = {delivery: error for delivery, error in failures.items() if delivery in self._held}
 
-            for lease in {delivery.lease for delivery in due} - {delivery.lease for delivery in failures}:
+            due_leases = {delivery.lease for delivery in due}
+            failed_leases = {delivery.lease for delivery in failures}
+            for lease in due_leases - failed_leases:
                 if lease.is_valid:  # The consumer may have discarded the messages of an expired lease.
                     lease.deadline = now + self._visibility_timeout
 
@@ -257,6 +268,7 @@ class HeldMessages:
         with self._lock:
             self._undeleted = {delivery for delivery in self._undeleted if delivery.lease.is_valid}
             deliveries = list(self._undeleted)
+
         failures = self._request_for_each("delete_message_batch", deliveries)  # `delete` has reported the error.
         with self._lock:
             self._undeleted -= set(deliveries) - failures.keys()
@@ -278,18 +290,29 @@ class HeldMessages:
             queue = chunk[0].queue
             entries = [{"Id": str(n), "ReceiptHandle": delivery.handle, **fields} for n, delivery in enumerate(chunk)]
             response = self._client.request(operation, queue.name, QueueUrl=queue.url, Entries=entries)
-            return {
-                chunk[int(item["Id"])]: self._client.error("unknown", queue.name, item.get("Message") or item["Code"])
-                for item in response.get("Failed", ())
-            }
+
+            errors = {}
+            for item in response.get("Failed", ()):
+                failed = chunk[int(item["Id"])]
+                errors[failed] = self._client.error("unknown", queue.name, item.get("Message") or item["Code"])
+            return errors
 
         by_queue = defaultdict[str, list[Delivery]](list)
         for delivery in deliveries:
             by_queue[delivery.queue.url].append(delivery)
 
-        chunks = [same[n : n + MAX_ENTRIES] for same in by_queue.values() for n in range(0, len(same), MAX_ENTRIES)]
+        chunks = []
+        for queue_deliveries in by_queue.values():
+            for start in range(0, len(queue_deliveries), MAX_ENTRIES):
+                chunks.append(queue_deliveries[start : start + MAX_ENTRIES])
+
+        results = call_all([partial(request, chunk) for chunk in chunks], self._timeout)
+
         failures: dict[Delivery, RequestError] = {}
-        for chunk, result in zip(chunks, call_all([partial(request, c) for c in chunks], self._timeout), strict=True):
-            failures |= dict.fromkeys(chunk, result) if isinstance(result, RequestError) else result
+        for chunk, result in zip(chunks, results, strict=True):
+            if isinstance(result, RequestError):
+                failures |= dict.fromkeys(chunk, result)
+            else:
+                failures |= result
 
         return failures

@@ -79,6 +79,7 @@ class SqsSource:
         self._outages: dict[str, str] = {}
         self._held: HeldMessages
         self._received_at = time.monotonic()
+
         self._changed = threading.Condition()  # guards the next four attributes
         self._buffer: deque[IncomingMessage] = deque()
         self._wanted = 0  # The receivers fill the buffer up to the limit of the latest poll.
@@ -117,6 +118,7 @@ class SqsSource:
             self._changed.wait_for(lambda: limit and self._buffer, timeout)
             messages = [self._buffer.popleft() for _ in range(min(limit, len(self._buffer)))]
             self._changed.notify_all()
+
         return [incoming for incoming in messages if self.owns(incoming)]
 
     def owns(self, incoming: IncomingMessage) -> bool:
@@ -146,7 +148,6 @@ class SqsSource:
             deadline = time.monotonic() + IDLE_LONG_POLL_SECONDS + 0.5
             for thread in receivers:
                 thread.join(max(0.0, deadline - time.monotonic()))
-
             self._client.close()
 
         self._held.close()
@@ -194,7 +195,6 @@ class SqsSource:
                 with self._changed:
                     if not self._closed:
                         _log.warning("consumer %s cannot receive: %s", self._consumer, self._outages[source])
-
                     self._changed.wait_for(lambda: self._closed, retry.OUTAGE_RETRY.delay(failures, random.random()))
 
                 continue
@@ -206,15 +206,22 @@ class SqsSource:
                 self._changed.notify_all()
 
     def _receive(self, queue: Queue, *, after_failure: bool) -> list[tuple[Delivery, dict[str, Any]]]:
-        """Use a long poll, unless an outage may have ended or this process blocks a group of a FIFO queue.
+        """Receive with a long poll, unless an outage may have ended or this process blocks a group of a FIFO queue.
 
         Deleting a group's messages makes its next messages available, but does not end a long poll that is waiting.
         """
         acknowledged_at = self._acknowledged_at
         blocks_group = queue.is_fifo and (self._held.holds(queue) or time.monotonic() - self._acknowledged_at < 1)
         is_idle = time.monotonic() - self._received_at >= _IDLE_AFTER_SECONDS
-        wait = IDLE_LONG_POLL_SECONDS if is_idle else LONG_POLL_SECONDS
-        if received := self._held.receive(queue, 0 if after_failure or blocks_group else wait):
+        if after_failure or blocks_group:
+            wait = 0
+        elif is_idle:
+            wait = IDLE_LONG_POLL_SECONDS
+        else:
+            wait = LONG_POLL_SECONDS
+
+        received = self._held.receive(queue, wait)
+        if received:
             self._received_at = time.monotonic()
 
         if blocks_group and not received:
@@ -232,7 +239,9 @@ class SqsSource:
 
     def _wait_until_wanted(self) -> bool:
         def has_room() -> bool:
-            return len(self._buffer) < self._wanted and sum(len(m.body) for m in self._buffer) < _MAX_BUFFER_BYTES
+            if len(self._buffer) >= self._wanted:
+                return False
+            return sum(len(incoming.body) for incoming in self._buffer) < _MAX_BUFFER_BYTES
 
         with self._changed:
             self._changed.wait_for(lambda: self._closed or has_room())
@@ -242,9 +251,13 @@ class SqsSource:
 def _to_incoming(source: str, delivery: Delivery, message: Mapping[str, Any]) -> IncomingMessage:
     headers, body = decode(message)
     attributes = message.get("Attributes", {})
+
     key = headers.get(KEY)
     group = attributes.get("MessageGroupId")
     if key is None and group != group_id(headers.get(ID, "")):
         key = group  # Another producer's message has only its group as the ordering key.
+
     redelivered = attributes.get("ApproximateReceiveCount", "1") != "1"
-    return IncomingMessage(source, headers, body, key, delivery, redelivered, origin=message["MessageId"])
+    return IncomingMessage(
+        source, headers, body, key, position=delivery, redelivered=redelivered, origin=message["MessageId"]
+    )

@@ -31,20 +31,30 @@ def read_subscriptions(
     SQS reports neither who reads a queue nor the age of its oldest message.
     """
     routes = read_routes(url, destinations, timeout / 2)
-    queues = {queue.name: queue for route in routes.values() if route for queue in route.queues}
+    existing_routes = {destination: route for destination, route in routes.items() if route}
+    queues = {queue.name: queue for route in existing_routes.values() for queue in route.queues}
+
     with closing(Client(parse_aws_url(url), "sqs", timeout / 2)) as client:
-        sources = {source: client.url.account for _, source in consumers if source not in queues}
-        lookups = [partial(find_queue, client, *item) for item in sources.items()]
+        sources = dict.fromkeys(source for _, source in consumers if source not in queues)
+        lookups = [partial(find_queue, client, source, client.url.account) for source in sources]
         results = call_all(lookups, timeout / 2)
 
     queues |= {result.name: result for result in results if isinstance(result, Queue)}
     subscriptions = []
     for name in sorted(queues):
-        waiting = queues[name].waiting
-        routed = [to for to, route in routes.items() if route and name in (queue.name for queue in route.queues)]
-        subscriptions.append(Subscription("", name, None, waiting, None if waiting else 0.0, routed))
+        routed = []
+        for destination, route in existing_routes.items():
+            if any(queue.name == name for queue in route.queues):
+                routed.append(destination)
 
-    searched = [name for name, route in routes.items() if route and not route.others]
+        waiting = queues[name].waiting
+        oldest_age = None if waiting else 0.0
+        subscription = Subscription(
+            consumer="", source=name, members=None, waiting=waiting, oldest_age=oldest_age, destinations=routed
+        )
+        subscriptions.append(subscription)
+
+    searched = [name for name, route in existing_routes.items() if not route.others]
     problem = next((str(result) for result in results if isinstance(result, RequestError)), "")
     return SubscriptionReport(subscriptions, searched, problem)
 
@@ -58,10 +68,12 @@ def read_routes(url: str, destinations: Destinations, timeout: float) -> dict[st
         results = call_all([partial(_read_route, sqs, sns, name) for name in names], timeout)
 
     for name, result in zip(names, results, strict=True):
-        if isinstance(result, RequestError) and result.cause != "missing":
+        if not isinstance(result, RequestError):
+            routes[name] = result
+        elif result.cause == "missing":
+            routes[name] = None
+        else:
             raise result.to_public() from result
-
-        routes[name] = None if isinstance(result, RequestError) else result
 
     return routes
 
@@ -71,7 +83,9 @@ def _read_route(sqs: Client, sns: Client, name: str) -> Route | None:
     if url.scheme == "sqs":
         queue = find_queue(sqs, name, url.account)
         return None if queue is None else Route([queue])
+
     endpoints = sns.list_subscribers(name)
     prefix = sns.topic_arn("").replace(":sns:", ":sqs:")
-    queues = [find_queue(sqs, arn.removeprefix(prefix), url.account) for arn in endpoints if arn.startswith(prefix)]
-    return Route([queue for queue in queues if queue is not None], len(endpoints) - len(queues))
+    queue_names = [arn.removeprefix(prefix) for arn in endpoints if arn.startswith(prefix)]
+    queues = [find_queue(sqs, queue_name, url.account) for queue_name in queue_names]
+    return Route([queue for queue in queues if queue is not None], others=len(endpoints) - len(queues))
