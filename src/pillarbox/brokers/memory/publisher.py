@@ -88,7 +88,8 @@ class MemoryPublisher(Publisher):
             self.calls += 1
             for index, message in enumerate(messages):
                 key = batch.ordering_key(index)
-                outcome = batch.outcomes[index] = blocked.get(key) or self._publish_one(message)
+                outcome = blocked.get(key) or self._publish_one(message)
+                batch.outcomes[index] = outcome
                 if not isinstance(outcome, Confirmed):
                     blocked.block(key, message)
 
@@ -107,4 +108,7 @@ class MemoryPublisher(Publisher):
         self.arrived.append(message)
         offset = self._offsets[message.destination]
         self._offsets[message.destination] += 1
-        return outcome if isinstance(outcome, (Unknown, Confirmed)) else Confirmed(0, offset)
+
+        if isinstance(outcome, (Unknown, Confirmed)):
+            return outcome
+        return Confirmed(partition=0, offset=offset)

@@ -146,7 +146,6 @@ class MemorySource:
                 group = self._broker._group(self._consumer, name)
                 if name in self._at_latest and not group.has_started:
                     group.acknowledged.update(range(len(self._broker.records(name))))
-
                 group.has_started = True
 
     def poll(self, timeout: float, limit: int) -> list[IncomingMessage]:
@@ -180,8 +179,10 @@ class MemorySource:
         with self._broker.changed:
             for name in self._sources:
                 group = self._broker._group(self._consumer, name)
-                for index in [index for index, source in group.in_flight.items() if source is self]:
+                own_indexes = [index for index, source in group.in_flight.items() if source is self]
+                for index in own_indexes:
                     del group.in_flight[index]
+
             self._broker.changed.notify_all()
 
     def _claim_messages(self, limit: int) -> list[IncomingMessage]:
@@ -194,8 +195,15 @@ class MemorySource:
                 if index in group.in_flight or index in group.acknowledged:
                     continue
 
-                redelivered = index in group.ever_delivered
-                incoming = IncomingMessage(name, headers, body, key, (name, index), redelivered, origin=str(index))
+                incoming = IncomingMessage(
+                    source=name,
+                    headers=headers,
+                    body=body,
+                    key=key,
+                    position=(name, index),
+                    redelivered=index in group.ever_delivered,
+                    origin=str(index),
+                )
                 group.in_flight[index] = self
                 group.ever_delivered.add(index)
                 messages.append(incoming)
