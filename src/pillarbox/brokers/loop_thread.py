@@ -116,7 +116,6 @@ class LoopThread:
             tasks = asyncio.all_tasks(self._loop)
             for task in tasks:
                 task.cancel()
-
             if tasks:
                 self._loop.run_until_complete(asyncio.wait(tasks, timeout=1.0))
         finally:
@@ -190,6 +189,7 @@ class ThreadedPublisher(Publisher, Generic[S]):
     def close(self) -> None:
         if os.getpid() != self._pid:  # the session's thread does not exist in a forked child
             return
+
         with self._session_lock:
             session, self._session = self._session, None
         if session is not None:
@@ -235,6 +235,7 @@ class ThreadedSource(ABC):
         self._broker = broker
         self._outage = OutageTracker(_consumer_log, f"consumer {consumer}", broker, time.monotonic)
         self._loop = LoopThread(f"pillarbox-{broker.split()[0].lower()}-{consumer}")
+
         self._buffer: deque[IncomingMessage] = deque()  # bounded by the broker's prefetch limit
         self.buffered_bytes = 0
         self._changed = threading.Condition()
@@ -249,22 +250,23 @@ class ThreadedSource(ABC):
     def open(self) -> None:
         """Subscribe, and raise the error if the first attempt fails."""
         self._serve_future = self._loop.start(self._serve())
-        wait([self._first_attempt, self._serve_future], 6 * self.timeout, FIRST_COMPLETED)
+        wait([self._first_attempt, self._serve_future], timeout=6 * self.timeout, return_when=FIRST_COMPLETED)
         if not self._first_attempt.done():
             self._raise_if_ended()
             raise BrokerUnavailableError(f"{self._broker} did not answer in time.")
+
         self._first_attempt.result()
 
     def poll(self, timeout: float, limit: int) -> list[IncomingMessage]:
         """Return up to ``limit`` received messages. If there are none, or ``limit`` is 0, wait up to ``timeout``."""
         self._raise_if_ended()
+
         until = time.monotonic() + timeout
         with self._changed:
             while limit == 0 or not self._buffer:
                 remaining = until - time.monotonic()
                 if remaining <= 0:
                     return []
-
                 self._changed.wait(remaining)
 
             messages = [self._buffer.popleft() for _ in range(min(limit, len(self._buffer)))]
@@ -317,9 +319,12 @@ class ThreadedSource(ABC):
 
     async def request_leases(self, queues: Collection[str]) -> None:
         """Ask for these leases, release all others, and wait briefly for the answer."""
-        if (leases := self.leases) is None:
+        leases = self.leases
+        if leases is None:
             return
+
         leases.request(queues)
+
         deadline = time.monotonic() + _FIRST_LEASE_WAIT_SECONDS
         for queue in queues:
             while not (leases.is_held(queue) or leases.is_taken(queue)) and time.monotonic() < deadline:

@@ -52,7 +52,9 @@ class MessageBatch:
     def ordering_key(self, index: int) -> OrderingKey | None:
         """Return the message's ordering key, or None if it is exempt from ordering."""
         message = self.messages[index]
-        return None if message.key is None or index in self.unordered else (message.destination, message.key)
+        if message.key is None or index in self.unordered:
+            return None
+        return message.destination, message.key
 
     def unanswered(self) -> list[int]:
         return [index for index, outcome in enumerate(self.outcomes) if outcome is None]
@@ -77,6 +79,7 @@ class AwaitedBatch(MessageBatch):
         """Set a message's outcome. Return False if it already has one. This method does not set ``done``."""
         if self.outcomes[index] is not None:
             return False
+
         self.outcomes[index] = outcome
         self.pending -= 1
         return True
@@ -132,6 +135,7 @@ def publish_one_by_one(
     batch = MessageBatch(messages, unordered)
     blocked = BlockedKeys()
     deadline = time.monotonic() + seconds
+
     outcomes: list[Outcome] = []
     for index, message in enumerate(messages):
         key = batch.ordering_key(index)
@@ -141,15 +145,12 @@ def publish_one_by_one(
                 outcome = send(message) if time.monotonic() < deadline else OUT_OF_TIME
         except Exception as error:  # noqa: BLE001 - each client library has its own exception types
             reason = f"{type(error).__name__}: {error}"
-            return [
-                *outcomes,
-                Unknown(reason, certain=_proves_outage(error), cause=cause_of(error)),
-                *[Unavailable(reason, cause=cause_of(error))] * len(messages[index + 1 :]),
-            ]
+            interrupted = Unknown(reason, certain=_proves_outage(error), cause=cause_of(error))
+            unsent = [Unavailable(reason, cause=cause_of(error))] * len(messages[index + 1 :])
+            return [*outcomes, interrupted, *unsent]
 
         if not isinstance(outcome, Confirmed):
             blocked.block(key, message)
-
         outcomes.append(outcome)
 
     return outcomes
@@ -158,8 +159,10 @@ def publish_one_by_one(
 def _proves_outage(error: BaseException | None) -> bool:
     """Return True if no message can have caused the error. Client libraries wrap the errors of their sockets."""
     for _ in range(_MAX_WRAPPED_ERRORS):
-        if error is None or isinstance(error, BrokerError | ConnectionRefusedError | socket.gaierror):
-            return error is not None
+        if error is None:
+            return False
+        if isinstance(error, BrokerError | ConnectionRefusedError | socket.gaierror):
+            return True
         error = error.__cause__ or error.__context__
     return False
 
@@ -214,6 +217,7 @@ class ChainedBatch(AwaitedBatch):
                 while successor is not None:
                     self.set_outcome(successor, withheld_outcome)
                     successor = self.successors.pop(successor, None)
+
         self._set_done_if_complete()
 
     def fail_remaining(self, outcome: Outcome) -> None:
@@ -284,7 +288,10 @@ class SendQueue:
             key = batch.ordering_key(index)
             if key is None:
                 self.ready.append(queued)
-            elif (blocked := self._blocked_outcome(key)) is not None:
+                continue
+
+            blocked = self._blocked_outcome(key)
+            if blocked is not None:
                 batch.set_outcome(index, blocked)
                 batch.blocked.block(key, message)
             elif key in self._waiting:
@@ -322,10 +329,12 @@ class SendQueue:
         """Set the outcome of a message that was not confirmed, and withhold the later messages of its key."""
         if not self._set_outcome(queued, outcome):
             return
+
         key = queued.key
         if key is not None:
             queued.batch.blocked.block(key, queued.message)
             self._withhold(self._waiting.pop(key, ()), queued.message, withheld_behind(queued.message))
+
         self._finish_batches()
 
     def fail_remaining(self, batch: QueuedBatch, outcome: Outcome) -> None:
@@ -347,6 +356,7 @@ class SendQueue:
         if waiting is None or queued not in waiting:
             self.fail(queued, outcome)
             return
+
         dropped: list[QueuedMessage] = []
         while not dropped or dropped[-1] != queued:
             dropped.append(waiting.pop())
@@ -359,7 +369,10 @@ class SendQueue:
 
     def _blocked_outcome(self, key: OrderingKey) -> Outcome | None:
         """Return ``Withheld`` if the key failed in an unfinished batch, whose outcomes the relay has not seen yet."""
-        return next((batch.blocked[key] for batch in self.batches if key in batch.blocked), None)
+        for batch in self.batches:
+            if key in batch.blocked:
+                return batch.blocked[key]
+        return None
 
     def _set_outcome(self, queued: QueuedMessage, outcome: Outcome) -> bool:
         queued.batch.in_flight.discard(queued.position)

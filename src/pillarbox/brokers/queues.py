@@ -75,8 +75,12 @@ class QueueRestoringSource(Protocol):
 
 
 def log_change(report: QueueReport, gaps: GapLog) -> None:
-    """``gaps`` belongs to the report's consumer, whose source must call `GapLog.store_reports` afterwards."""
+    """Log a change to a queue, or report it as a gap if a running consumer may have missed events.
+
+    ``gaps`` belongs to the report's consumer, whose source must call `GapLog.store_reports` afterwards.
+    """
     if report.gap and gaps.has_connected:
         gaps.defer_report(report.source, report.gap)
     elif report.change:
-        _log.log(logging.WARNING if report.lacks_earlier_events else logging.INFO, "%s", report.change)
+        level = logging.WARNING if report.lacks_earlier_events else logging.INFO
+        _log.log(level, "%s", report.change)

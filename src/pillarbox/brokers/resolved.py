@@ -95,12 +95,15 @@ class ResolvedBroker:
     @property
     def location(self) -> Location:
         """The first argument of the adapter's functions."""
-        return self.find_outbox() if self.find_outbox and self.is_outbox_database else self.url
+        if self.find_outbox and self.is_outbox_database:
+            return self.find_outbox()
+        return self.url
 
     @property
     def key(self) -> object:
         """A value that is equal for outboxes that share this broker."""
-        if isinstance(location := self.location, OutboxDatabase):
+        location = self.location
+        if isinstance(location, OutboxDatabase):
             return url_of(location.database), location.table_prefix
         return self.url or type(self.custom_publisher)
 
@@ -139,7 +142,9 @@ class ResolvedBroker:
                 # Two threads that begin with different submodules of the client could each see it half initialized.
                 import_module(client)
 
-            return cast("Callable[..., Any]", resolve_name(function) if isinstance(function, str) else function)
+            if isinstance(function, str):
+                function = resolve_name(function)
+            return cast("Callable[..., Any]", function)
 
     def load(self, name: Factory | Hook) -> Callable[..., Any]:
         """Like `import_function`, but bind the URL and the connection options to the function."""
@@ -157,7 +162,6 @@ class ResolvedBroker:
         except TypeError as error:
             if not self.options:
                 raise
-
             raise ConfigError(
                 f"The options {', '.join(self.options)} are not valid for {mask_whole_url(self.url)}: {error}.",
                 fix="Remove them. Settings for the Kafka client belong in broker_options={'config': {...}}.",
@@ -170,7 +174,6 @@ class ResolvedBroker:
         except TypeError as error:
             if not (self.url and self.options):
                 raise
-
             raise InvalidConsumerError(
                 f"Consumer {consumer!r} has options ({', '.join(self.options)}) that are not valid for"
                 f" {self.scheme}://: {error}.",
@@ -180,4 +183,8 @@ class ResolvedBroker:
     def install(self) -> list[str]:
         """Create what the broker needs before the first event, and return sentences that describe what was done."""
         # The outbox's own database gets the broker's tables together with the outbox's.
-        return list(self.load("install")()) if self.adapter.install and not self.is_outbox_database else []
+        if not self.adapter.install or self.is_outbox_database:
+            return []
+
+        install = self.load("install")
+        return list(install())

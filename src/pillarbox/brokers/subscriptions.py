@@ -61,6 +61,7 @@ KnownConsumers = Sequence[tuple[str, str]]
 
 def seconds_until(deadline: float) -> float:
     """Return the time until a monotonic deadline. Raise BrokerUnavailableError (PB-005) if it has passed."""
-    if (seconds := deadline - time.monotonic()) <= 0:
+    seconds = deadline - time.monotonic()
+    if seconds <= 0:
         raise BrokerUnavailableError("The broker did not list its consumers in time.")
     return seconds

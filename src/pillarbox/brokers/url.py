@@ -59,6 +59,7 @@ def parse_broker_url(url: str, *, example: str, default_port: int) -> BrokerUrl:
     fix = f"Use a URL such as {example}."
     parts = URL_PATTERN.fullmatch(url.rstrip())  # a URL that was read from a file may end with a newline
     assert parts is not None  # every part is optional, so any text matches
+
     netloc, path, query, fragment = parts.group("netloc", "path", "query", "fragment")
     if fragment or "@" in path or "@" in (query or "").partition("=")[0]:
         # Any part of such a URL may contain a piece of the password, so the message includes none of it.
@@ -73,19 +74,18 @@ def parse_broker_url(url: str, *, example: str, default_port: int) -> BrokerUrl:
         raise InvalidUrlError(f"The {scheme}: URL has no host.", fix=fix)
 
     options = parse_qsl(query or "", keep_blank_values=True)
-    if repeated := [
-        name for name in (*TLS_OPTIONS, "tls", "security.protocol") if _count_distinct_values(options, name) > 1
-    ]:
-        raise InvalidUrlError(f"The {scheme}: URL sets {repeated[0]} to different values.", fix="Set the option once.")
+    for name in (*TLS_OPTIONS, "tls", "security.protocol"):
+        if _count_distinct_values(options, name) > 1:
+            raise InvalidUrlError(f"The {scheme}: URL sets {name} to different values.", fix="Set the option once.")
 
     return BrokerUrl(
-        scheme,
-        unquote(user) if credentials else None,
-        unquote(password) if colon else None,
-        tuple(_parse_host(address, scheme, fix, default_port) for address in addresses.split(",")),
-        unquote(path.removeprefix("/")),
-        dict(options),
-        f"{scheme}://{addresses}{path}",
+        scheme=scheme,
+        user=unquote(user) if credentials else None,
+        password=unquote(password) if colon else None,
+        hosts=tuple(_parse_host(address, scheme, fix, default_port) for address in addresses.split(",")),
+        path=unquote(path.removeprefix("/")),
+        options=dict(options),
+        redacted=f"{scheme}://{addresses}{path}",
     )
 
 
@@ -114,8 +114,9 @@ def load_password(parts: BrokerUrl) -> Reloading[str | None]:
         return Reloading((), lambda: parts.password)
 
     if parts.password is not None or parts.user is None:
+        problem = "no user" if parts.user is None else "a password as well"
         raise InvalidUrlError(
-            f"{parts.redacted} has {PASSWORD_FILE} and {'no user' if parts.user is None else 'a password as well'}.",
+            f"{parts.redacted} has {PASSWORD_FILE} and {problem}.",
             fix=f"Write user@host?{PASSWORD_FILE}=/run/secrets/broker.",
         )
 
@@ -133,8 +134,9 @@ def load_password(parts: BrokerUrl) -> Reloading[str | None]:
 def load_tls_context(parts: BrokerUrl) -> Reloading[ssl.SSLContext]:
     """Return the TLS context for new connections. Raise InvalidUrlError if a certificate file is unreadable."""
     options = parts.options
-    if empty := [name for name in TLS_OPTIONS if options.get(name) == ""]:
-        raise InvalidUrlError(f"{parts.redacted}: {empty[0]} is empty.", fix=f"Give {empty[0]} a value, or remove it.")
+    for name in TLS_OPTIONS:
+        if options.get(name) == "":
+            raise InvalidUrlError(f"{parts.redacted}: {name} is empty.", fix=f"Give {name} a value, or remove it.")
 
     if "key" in options and "cert" not in options:
         raise InvalidUrlError(
@@ -151,10 +153,11 @@ def load_tls_context(parts: BrokerUrl) -> Reloading[ssl.SSLContext]:
 
 def refuse_tls_options(parts: BrokerUrl, *, fix: str) -> None:
     """Raise InvalidUrlError (PB-002) if the URL has a TLS option. Call this for connections that do not use TLS."""
-    if given := [name for name in TLS_OPTIONS if name in parts.options]:
-        raise InvalidUrlError(
-            f"{parts.redacted} has the TLS option {given[0]}, but would connect without TLS.", fix=fix
-        )
+    for name in TLS_OPTIONS:
+        if name in parts.options:
+            raise InvalidUrlError(
+                f"{parts.redacted} has the TLS option {name}, but would connect without TLS.", fix=fix
+            )
 
 
 def _create_tls_context(parts: BrokerUrl) -> ssl.SSLContext:
@@ -178,13 +181,15 @@ def _create_tls_context(parts: BrokerUrl) -> ssl.SSLContext:
 
 def parse_bool_option(parts: BrokerUrl, option: str, *, default: bool) -> bool:
     """Return the value of a ``yes`` or ``no`` option. Raise InvalidUrlError for any other value."""
-    default_text, other_text = ("yes", "no") if default else ("no", "yes")
+    default_text = "yes" if default else "no"
     value = parts.options.get(option, default_text).lower()
     if value not in {"yes", "no"}:
+        other_text = "no" if default else "yes"
         raise InvalidUrlError(
             f"{parts.redacted}: {value!r} is not a valid value for {option}.",
             fix=f"Use {option}={default_text} (the default) or {option}={other_text}.",
         )
+
     return value == "yes"
 
 
@@ -197,7 +202,6 @@ def _parse_host(address: str, scheme: str, fix: str, default_port: int) -> tuple
         host, closed, rest = address[1:].partition("]")
         if not closed:
             raise InvalidUrlError(f"The {scheme}: URL has a '[' without its ']'.", fix=fix)
-
         port = rest.removeprefix(":")
     else:
         host, _, port = address.partition(":")
@@ -205,11 +209,14 @@ def _parse_host(address: str, scheme: str, fix: str, default_port: int) -> tuple
     if not host or host.strip() != host:
         raise InvalidUrlError(f"The {scheme}: URL has an empty host name.", fix=fix)
 
-    if port and not (port.isascii() and port.isdecimal() and 0 < int(port) < 65536):
+    if not port:
+        return host, default_port
+
+    if not (port.isascii() and port.isdecimal() and 0 < int(port) < 65536):
         # An unescaped '?' or '/' in a password can make user:password parse as host:port, so do not show the port.
         raise InvalidUrlError(f"The {scheme}: URL has a port that is not a number from 1 to 65535.", fix=fix)
 
-    return host, int(port) if port else default_port
+    return host, int(port)
 
 
 # Reloading certificates and passwords after they are rotated
@@ -251,7 +258,8 @@ class Reloading(Generic[T]):
         fingerprint = self.fingerprint
         if fingerprint != self._fingerprint:
             try:
-                self._value, self._fingerprint = self._load(), fingerprint
+                self._value = self._load()
+                self._fingerprint = fingerprint
             except InvalidUrlError as error:
                 _log.warning("the changed files cannot be loaded yet, so the old ones stay in use: %s", error.message)
         return self._value
