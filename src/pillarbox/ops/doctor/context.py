@@ -65,8 +65,7 @@ class Options:
         binlog_from: MySQL and MariaDB only. Where to start reading the binary log, as `FILE:POSITION`. Defaults to
             the last 4 MiB.
         roles: The database user of each role: `writer`, `relay`, `consumer`, `reader` or `operator`. By default,
-        privileges are
-            not checked.
+            privileges are not checked.
         prometheus: The URL of a Prometheus server. By default, metrics and alerts are not checked.
         lab_report: The output directory of `pillarbox lab run`. By default, fault tests are not checked.
         slow_threshold: Warn if a transaction has been open for this many seconds. Defaults to 5.
@@ -182,8 +181,11 @@ class CheckedDatabase:
                 return function(connection, *args)
         except self._error_types as driver_error:
             error = translate_error(driver_error, self.url)
+
         # explain() may query account_name(). To avoid recursion, do not call it when account_name() has failed.
-        raise self._failures.record(error) if function is server.account_name else self.explain(error, privilege)
+        if function is server.account_name:
+            raise self._failures.record(error)
+        raise self.explain(error, privilege)
 
     def explain(self, error: PillarboxError, privilege: str = "") -> CannotCheckError:
         """Return the exception that ends the current check after a query has failed."""
@@ -199,6 +201,7 @@ class CheckedDatabase:
         self._failures.raise_if_unavailable_or_timed_out(self.url)
         if self.part == "outbox":
             self.skip_without_outbox()
+
         if not self._schema_checked:
             self.query(check_schema, self.part)
             self.query(refuse_outdated_tables, self.part)
@@ -312,7 +315,8 @@ class CheckContext:
 
     def report_unchecked_destinations(self) -> Iterator[Evidence]:
         """Yield a note if there are more destinations than `query_broker` checks."""
-        if (unchecked := len(self._destinations) - _MAX_DESTINATIONS) > 0:
+        unchecked = len(self._destinations) - _MAX_DESTINATIONS
+        if unchecked > 0:
             text = f"{unchecked} more destinations were not checked"
             yield Evidence(Verdict.UNKNOWN, text, "pillarbox doctor --destination NAME")
 
@@ -331,7 +335,8 @@ class CheckContext:
     def read_inbox_status(self) -> Status:
         """Like `read_status`, for the findings about the consumers' database."""
         is_separate = self.inbox.url != self.outbox.url
-        return self._read_status(self.inbox, [name_inbox_part(self.inbox.engine) if is_separate else "inbox"])
+        part = name_inbox_part(self.inbox.engine) if is_separate else "inbox"
+        return self._read_status(self.inbox, [part])
 
     def _read_status(self, database: CheckedDatabase, parts: Sequence[str]) -> Status:
         database.require_tables()
@@ -366,7 +371,11 @@ class CheckContext:
     @cached_property
     def _destinations(self) -> list[Destination]:
         destinations: list[Destination] = [Topic(name) for name in self.options.destinations]
-        if destinations := destinations or self.outbox.query_tables(tables.recent_destinations):
-            return destinations
-        reason = "the outbox has no events, so its destinations are unknown"
-        raise CannotCheckError(reason, "pillarbox doctor --destination NAME")
+        if not destinations:
+            destinations = self.outbox.query_tables(tables.recent_destinations)
+
+        if not destinations:
+            reason = "the outbox has no events, so its destinations are unknown"
+            raise CannotCheckError(reason, "pillarbox doctor --destination NAME")
+
+        return destinations

@@ -58,7 +58,10 @@ def describe_topics(broker: ResolvedBroker, destinations: Sequence[Destination])
     descriptions: dict[str, TopicDescription | None] = dict.fromkeys(destination.name for destination in destinations)
     with _connect(broker, destinations) as (admin, metadata):
         resources = [ConfigResource(ResourceType.TOPIC, name) for name in metadata]
-        futures = admin.describe_configs(resources, request_timeout=REQUEST_TIMEOUT) if resources else {}
+        if not resources:
+            return descriptions
+
+        futures = admin.describe_configs(resources, request_timeout=REQUEST_TIMEOUT)
         for topic, future in futures.items():
             config = _wait_for_config(future)
             min_in_sync = int(config[MIN_IN_SYNC]) if config and MIN_IN_SYNC in config else None

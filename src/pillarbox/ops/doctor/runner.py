@@ -79,9 +79,17 @@ CHECKS: Final = (
 """All checks, in the order in which the documentation lists them."""
 
 _PRODUCER_CHECKS: Final = (
-    *(transactions.atomic_writes, transactions.small_transactions, transactions.no_implicit_commit),
-    *(transactions.idle_locks, operations.fault_tests, database.auto_increment, brokers.direct_sends),
-    *(publishing.broker_confirms, publishing.partition_claims, publishing.leases, publishing.fencing),
+    transactions.atomic_writes,
+    transactions.small_transactions,
+    transactions.no_implicit_commit,
+    transactions.idle_locks,
+    operations.fault_tests,
+    database.auto_increment,
+    brokers.direct_sends,
+    publishing.broker_confirms,
+    publishing.partition_claims,
+    publishing.leases,
+    publishing.fencing,
     publishing.retry_policy,
 )
 """Skipped in a service that only consumes. Any other check ends when it first reads an outbox table."""
@@ -118,6 +126,7 @@ def examine(config: Config, options: Options | None = None) -> Report:
     started_at = time.monotonic()
     checks = _select_checks(options.only)
     failures = FailureTracker(options.timeout)
+
     inbox_config = config.model_copy(update={"database": options.inbox or config.database})
     with (
         open_engine(config, pool_size=1, timeouts=_TIMEOUTS) as outbox_engine,
@@ -143,6 +152,7 @@ def _select_checks(only: Sequence[str]) -> list[Check]:
     requested = {name.lower() for name in only}
     if unknown := sorted(requested.difference(names)):
         raise ConfigError(f"Unknown check {unknown[0][:80]!r}.", fix=f"Choose one of: {', '.join(names)}.")
+
     return [check for check in CHECKS if not requested or check.name in requested]
 
 
@@ -169,4 +179,6 @@ def _run_check(check: Check, context: CheckContext) -> Result | Skipped:
 
     evidence = evidence or [Evidence(Verdict.UNKNOWN, "there is no data to check")]
     evidence.sort(key=lambda observation: list(Verdict).index(observation.verdict))  # The worst verdict comes first.
-    return Result(check.name, check.title, check.why, evidence[0].verdict, tuple(evidence))
+    return Result(
+        name=check.name, title=check.title, why=check.why, verdict=evidence[0].verdict, evidence=tuple(evidence)
+    )

@@ -42,9 +42,14 @@ def inbox_unique_key(context: CheckContext) -> Iterator[Evidence]:
     inbox = context.inbox
     key = inbox.query_tables(tables.primary_key, "pillarbox_inbox_event")
     text = f"the primary key of pillarbox_inbox_event is {', '.join(key) or 'missing'}"
-    fix = "ALTER TABLE pillarbox_inbox_event ADD PRIMARY KEY (consumer, event_id);"
-    fix += " -- drop the existing key first" if key else ""
-    yield passed(text) if key == _INBOX_KEY else failed(text, fix)
+    if key == _INBOX_KEY:
+        yield passed(text)
+    else:
+        fix = "ALTER TABLE pillarbox_inbox_event ADD PRIMARY KEY (consumer, event_id);"
+        if key:
+            fix += " -- drop the existing key first"
+        yield failed(text, fix)
+
     if inbox.dialect == "sqlite":
         return
 

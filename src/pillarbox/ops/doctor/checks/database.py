@@ -37,6 +37,7 @@ def connections(context: CheckContext) -> Iterator[Evidence]:
     The check cannot see a connection pooler, or the size of your application's own pools.
     """
     yield built_in("a relay has its own threads and its own small connection pool")  # true by design, so not checked
+
     outbox = context.outbox
     inbox = context.inbox
     for_relays = partial(outbox.query, estimate_for_relays)
@@ -78,7 +79,9 @@ def durable_commits(context: CheckContext) -> Iterator[Evidence]:
 
 
 def check_durability(database: CheckedDatabase) -> Iterator[Evidence]:
-    return (_check_postgres_durability if database.dialect == "postgresql" else _check_mysql_durability)(database)
+    if database.dialect == "postgresql":
+        return _check_postgres_durability(database)
+    return _check_mysql_durability(database)
 
 
 def _check_postgres_durability(database: CheckedDatabase) -> Iterator[Evidence]:
@@ -87,7 +90,8 @@ def _check_postgres_durability(database: CheckedDatabase) -> Iterator[Evidence]:
     for scope in disabled_for:
         yield failed(f"synchronous_commit = off for {scope}", f"ALTER {scope} RESET synchronous_commit;")
 
-    for name, value in database.query(server.read_variables, "fsync", "full_page_writes", "synchronous_commit").items():
+    variables = database.query(server.read_variables, "fsync", "full_page_writes", "synchronous_commit")
+    for name, value in variables.items():
         if value != "off":
             yield passed(f"{name} = {value}")
         elif not (disabled_for and name == "synchronous_commit"):  # Do not report an override a second time.
@@ -102,9 +106,13 @@ def _check_mysql_durability(database: CheckedDatabase) -> Iterator[Evidence]:
     safe_values = {"innodb_flush_log_at_trx_commit": ["1", "3"]}  # Only MariaDB has the value 3.
     if variables["log_bin"] == "ON":
         safe_values["sync_binlog"] = ["1"]
+
     for name, values in safe_values.items():
         text = f"{name} = {variables[name]}"
-        yield passed(text) if variables[name] in values else failed(text, database.setting_statement(name, 1))
+        if variables[name] in values:
+            yield passed(text)
+        else:
+            yield failed(text, database.setting_statement(name, 1))
 
 
 @check(
@@ -115,6 +123,7 @@ def replicas(context: CheckContext) -> Iterator[Evidence]:
     """Verify that commits wait for a connected replica. Galera and Group Replication are not checked."""
     outbox = context.outbox
     outbox.skip_on_sqlite()
+
     replica_names, is_synchronous, standby_names, has_wildcard = outbox.query_sessions(server.replication_status)
     if has_wildcard:
         yield warned(
@@ -145,8 +154,9 @@ def _synchronous_replication_fix(database: CheckedDatabase, standby_names: tuple
     if database.dialect == "postgresql":
         fix = _standby_names_fix(database, standby_names)
         return f"{fix} -- needs synchronous_commit = on; commits then block while no replica is connected"
+
     is_recent_mysql = database.capabilities.server == "MySQL" and database.capabilities.version >= (8, 0, 26)
-    variable = f"rpl_semi_sync_{'source' if is_recent_mysql else 'master'}_enabled"
+    variable = "rpl_semi_sync_source_enabled" if is_recent_mysql else "rpl_semi_sync_master_enabled"
     return f"{database.setting_statement(variable, 'ON')} -- needs the semisync plugin on both servers"
 
 
@@ -194,9 +204,12 @@ def _check_event_sequence_cache(outbox: CheckedDatabase) -> Evidence:
     if sequence is None:
         column = f"{outbox.table_name('pillarbox_event')}.id"
         raise CannotCheckError(f"no sequence is owned by {column}", f"ALTER SEQUENCE NAME OWNED BY {column};")
+
     name, cache = sequence
     text = f"{name} has CACHE {cache}"
-    return passed(text) if cache == 1 else failed(text, f"ALTER SEQUENCE {name} CACHE 1;")
+    if cache == 1:
+        return passed(text)
+    return failed(text, f"ALTER SEQUENCE {name} CACHE 1;")
 
 
 @check(
@@ -215,8 +228,10 @@ def auto_increment(context: CheckContext) -> Iterator[Evidence]:
     fix = f"{outbox.setting_statement(variable, 1)} -- only after all writers use the same primary"
     if outbox.query(is_multi_primary):
         yield passed(f"{text}; the cluster sets this, and each node allocates IDs above all that it has received")
+    elif increment == "1":
+        yield passed(text)
     else:
-        yield passed(text) if increment == "1" else warned(text, fix)
+        yield warned(text, fix)
 
     if error := outbox.query_tables(_find_id_allocation_error):
         yield failed(error.message, error.fix)
@@ -240,8 +255,13 @@ def clocks(context: CheckContext) -> Iterator[Evidence]:
     skew, uncertainty = context.outbox.query(_measure_clock_skew)
     direction = "ahead of" if skew > 0 else "behind"
     text = f"the database is {abs(skew):.3f} s {direction} this machine (+/- {uncertainty:.3f} s)"
-    yield passed(text) if abs(skew) - uncertainty < _MAX_CLOCK_SKEW else warned(text, fix)
-    if (writer_skew := context.outbox.query_tables(tables.max_writer_clock_skew)) > _MAX_CLOCK_SKEW:
+    if abs(skew) - uncertainty < _MAX_CLOCK_SKEW:
+        yield passed(text)
+    else:
+        yield warned(text, fix)
+
+    writer_skew = context.outbox.query_tables(tables.max_writer_clock_skew)
+    if writer_skew > _MAX_CLOCK_SKEW:
         yield warned(
             f"a writer's clock is ahead: a recent event occurred {age(writer_skew)} after it was recorded", fix
         )
@@ -252,7 +272,10 @@ def _measure_clock_skew(connection: Connection) -> tuple[float, float]:
     before = time.time()
     database_time = clock.read(connection).timestamp()
     after = time.time()
-    return database_time - (before + after) / 2, (after - before) / 2
+
+    skew = database_time - (before + after) / 2
+    uncertainty = (after - before) / 2
+    return skew, uncertainty
 
 
 @check(
@@ -276,10 +299,11 @@ def privileges(context: CheckContext) -> Iterator[Evidence]:
 
     for user in dict.fromkeys(user_by_role.values()):
         roles = [role for role, name in user_by_role.items() if name == user]
+        outbox_roles = [role for role in roles if role != "consumer" or context.broker.is_outbox_database]
         if outbox.is_inbox_only:
             for role in sorted(set(roles) - {"consumer", "operator"}):
                 yield unknown(f"the role {role} is checked only on an outbox", "pillarbox doctor --database OUTBOX_URL")
-        elif outbox_roles := [role for role in roles if role != "consumer" or context.broker.is_outbox_database]:
+        elif outbox_roles:
             yield from _check_table_privileges(outbox, user, outbox_roles, server.TABLES["outbox"])
         elif inbox.url == outbox.url and outbox.query(has_table, "pillarbox_event"):
             yield from _check_table_privileges(outbox, user, ["consumer"], ["pillarbox_event"])
@@ -313,8 +337,10 @@ def _check_table_privileges(
         if missing := required - granted:
             grants.append(f"GRANT {', '.join(sorted(missing))} ON {database.table_name(table)} TO {account};")
 
-        optional = {"UPDATE"} if "writer" in roles and table == "pillarbox_parked" else set()  # to cancel events
-        if excess := granted - required - optional - server.READ:
+        allowed = required | server.READ
+        if "writer" in roles and table == "pillarbox_parked":
+            allowed.add("UPDATE")  # to cancel events
+        if excess := granted - allowed:
             revokes.append(f"REVOKE {', '.join(sorted(excess))} ON {database.table_name(table)} FROM {account};")
 
     if grants:
@@ -333,7 +359,11 @@ def _check_table_privileges(
 
 def _check_sequence_privilege(database: CheckedDatabase, user: str) -> Iterator[Evidence]:
     sequence = database.query_tables(read_sequence)
-    if sequence and not database.query(server.can_use_sequence, user, sequence[0]):
+    if not sequence:
+        return
+
+    name, _cache = sequence
+    if not database.query(server.can_use_sequence, user, name):
         account = database.query(server.account_name, user)
-        grant = f"GRANT USAGE ON SEQUENCE {sequence[0]} TO {account};"
+        grant = f"GRANT USAGE ON SEQUENCE {name} TO {account};"
         yield failed(f"{account} (writer) cannot use the sequence that generates row IDs", grant)

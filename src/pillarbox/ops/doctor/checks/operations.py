@@ -64,15 +64,18 @@ DEAD_LETTER_ALERT: Final = ExpectedAlert(
 def backlog(context: CheckContext) -> Iterator[Evidence]:
     """Report why `pillarbox status` finds events waiting. With --prometheus, also look for an alert."""
     status = context.read_status("mode", "relays", "partitions", "backlog", "holds", "dead letters")
-    if findings := [finding for finding in list_findings(status, *_BACKLOG_CAUSES) if finding.events]:
+    findings = [finding for finding in list_findings(status, *_BACKLOG_CAUSES) if finding.events]
+    if findings:
         for finding in findings:
             yield warned(f"{finding.title}: {counted(finding.events or 0, 'event')} affected", "pillarbox status")
     elif status.facts.mode == modes.DEBEZIUM:
         yield unknown("only the connector knows which events it has published", "pillarbox debezium check")
-    elif (oldest_age := status.facts.relay_counts.oldest_age) is None:
-        yield passed("no events are waiting to be published")
     else:
-        yield passed(f"the oldest unsent event has waited for {age(oldest_age)}")
+        oldest_age = status.facts.relay_counts.oldest_age
+        if oldest_age is None:
+            yield passed("no events are waiting to be published")
+        else:
+            yield passed(f"the oldest unsent event has waited for {age(oldest_age)}")
 
     yield _check_alert(context, BACKLOG_ALERT)
 
@@ -88,6 +91,7 @@ def dead_letters(context: CheckContext) -> Iterator[Evidence]:
         yield warned(finding.title, "pillarbox failures list")
     if not findings:
         yield passed("the relay has no dead letters")
+
     yield _check_alert(context, DEAD_LETTER_ALERT)
 
 
@@ -101,21 +105,27 @@ def pruning(context: CheckContext) -> Iterator[Evidence]:
     If `retention.by_relay` is turned off, the result is unknown until the outbox's first events have been deleted.
     """
     context.skip_without_relays()
+
     status = context.read_status("retention")
     if status.facts.retention is None or status.facts.retention.oldest_age is None:
         text = "no published event can be pruned yet (the newest event is always kept)"
     else:
         text = f"the oldest published event is {age(status.facts.retention.oldest_age)} old"
 
-    fix = "pillarbox prune  # on a schedule, or let the relays prune (retention.by_relay)"
-    # A finding with a subject is about an inbox.
-    if growth := next((finding for finding in list_findings(status, "table-growth") if not finding.subject), None):
-        yield warned(growth.title, "pillarbox status")
-    elif context.config.retention.by_relay:
+    for finding in list_findings(status, "table-growth"):
+        if not finding.subject:  # A finding with a subject is about an inbox.
+            yield warned(finding.title, "pillarbox status")
+            return
+
+    if context.config.retention.by_relay:
         yield passed(f"retention.by_relay is set; {text}")
-    elif (first_id := context.outbox.query_tables(tables.lowest_row_id)) > _MAX_FIRST_ROW_ID:
+        return
+
+    first_id = context.outbox.query_tables(tables.lowest_row_id)
+    if first_id > _MAX_FIRST_ROW_ID:
         yield passed(f"no event before row {first_id} remains; {text}")
     else:
+        fix = "pillarbox prune  # on a schedule, or let the relays prune (retention.by_relay)"
         yield unknown(f"retention.by_relay is not set, and nothing shows yet that a pruner runs; {text}", fix)
 
 
@@ -137,8 +147,10 @@ def fault_tests(context: CheckContext) -> Iterator[Evidence]:
     text = f"the lab ran {counted(run.scenarios_run, 'scenario')} {age(seconds_ago)} ago"
     if not run.complete:
         yield warned(f"{text} and was interrupted", fix)
+    elif run.scenarios_run and seconds_ago < _MAX_LAB_RUN_AGE_SECONDS:
+        yield passed(text)
     else:
-        yield passed(text) if run.scenarios_run and seconds_ago < _MAX_LAB_RUN_AGE_SECONDS else warned(text, fix)
+        yield warned(text, fix)
 
 
 # The `summary` object that pillarbox-lab writes to `run.json`. It is defined again here, because Pillarbox must not
@@ -201,7 +213,8 @@ class _Response(msgspec.Struct, Generic[T]):
 def _check_alert(context: CheckContext, expected: ExpectedAlert) -> Evidence:
     """Check that Prometheus has a matching alert rule and a recent sample of the metric."""
     groups = _query_prometheus(context, "rules?type=alert", _Response[_Rules]).groups
-    alerts = [rule.name for group in groups for rule in group.rules if re.search(expected.query_pattern, rule.query)]
+    rules = [rule for group in groups for rule in group.rules]
+    alerts = [rule.name for rule in rules if re.search(expected.query_pattern, rule.query)]
     if not alerts:
         return warned(f"Prometheus has no alert on {expected.subject}", "Add deploy/alerts.yaml to its rule_files.")
 

@@ -32,12 +32,19 @@ _MAX_RETRY_SECONDS: Final = 86_400
 def broker_confirms(context: CheckContext) -> Iterator[Evidence]:
     """Verify that the newest receipts have a broker offset. RabbitMQ has no offsets to verify."""
     has_offsets = context.broker_scheme in ("database", "kafka", "nats")
-    receipts, with_offset = context.outbox.query_tables(tables.count_receipts_with_offset) if has_offsets else (0, 0)
+    if has_offsets:
+        receipts, with_offset = context.outbox.query_tables(tables.count_receipts_with_offset)
+    else:
+        receipts = 0
+        with_offset = 0
+
     text = f"{with_offset:,} of the newest {counted(receipts, 'receipt')} have a broker offset"
     if not receipts:
         yield built_in("a relay writes a receipt only after the broker has confirmed the event")
+    elif with_offset == receipts:
+        yield passed(text)
     else:
-        yield passed(text) if with_offset == receipts else warned(text, "pillarbox reconcile --since 1h")
+        yield warned(text, "pillarbox reconcile --since 1h")
 
 
 @check(
@@ -62,20 +69,28 @@ def unique_event_id(context: CheckContext) -> Iterator[Evidence]:
 def indexes(context: CheckContext) -> Iterator[Evidence]:
     """Verify the indexes of the ready and parked tables, the relay's query plan, and PostgreSQL's autovacuum."""
     context.skip_without_relays()
+
     outbox = context.outbox
     ready_table = outbox.table_name("pillarbox_ready")
     expected_key = ", ".join(outbox_ready.primary_key.columns.keys())
     actual_key = ", ".join(outbox.query_tables(tables.primary_key, "pillarbox_ready"))
     if actual_key == expected_key:
         plan = outbox.query_tables(tables.explain_relay_query)
-        analyze = f"ANALYZE {'TABLE ' if outbox.dialect == 'mysql' else ''}{ready_table};"
-        yield passed(f"EXPLAIN: {plan.step}") if plan.uses_index else warned(f"EXPLAIN: {plan.step}", analyze)
+        text = f"EXPLAIN: {plan.step}"
+        if plan.uses_index:
+            yield passed(text)
+        elif outbox.dialect == "mysql":
+            yield warned(text, f"ANALYZE TABLE {ready_table};")
+        else:
+            yield warned(text, f"ANALYZE {ready_table};")
     else:
         fix = f"ALTER TABLE {ready_table} ADD PRIMARY KEY ({expected_key});"
-        fix += " -- drop the existing key first" if actual_key else ""
+        if actual_key:
+            fix += " -- drop the existing key first"
         yield failed(f"the primary key of {ready_table} is {actual_key or 'missing'}", fix)
 
     yield from _check_parked_indexes(outbox)
+
     if outbox.dialect == "postgresql":
         enabled_for_table, dead_rows = outbox.query_tables(tables.autovacuum_status)
         text = f"autovacuum is off, and {ready_table} has about {counted(dead_rows, 'dead row')}"
@@ -88,7 +103,8 @@ def indexes(context: CheckContext) -> Iterator[Evidence]:
 def _check_parked_indexes(outbox: CheckedDatabase) -> Iterator[Evidence]:
     table = outbox.table_name("pillarbox_parked")
     existing_indexes = outbox.query_tables(inspection.indexes, "pillarbox_parked")
-    for name, columns in sorted((str(index.name), index.columns.keys()) for index in outbox_parked.indexes):
+    expected_indexes = sorted((str(index.name), index.columns.keys()) for index in outbox_parked.indexes)
+    for name, columns in expected_indexes:
         if name not in existing_indexes:
             index = outbox.table_name(name)
             yield failed(f"the index {index} is missing", f"CREATE INDEX {index} ON {table} ({', '.join(columns)});")
@@ -117,6 +133,7 @@ def relays(context: CheckContext) -> Iterator[Evidence]:
     A second publisher can be detected only on PostgreSQL, and only if it reads a logical replication publication.
     """
     context.skip_without_relays()
+
     outbox = context.outbox
     status = context.read_status("mode", "relays", "partitions")
     if missing := _check_missing_relays(status):
@@ -154,6 +171,7 @@ def _check_missing_relays(status: Status) -> Evidence | None:
 def leases(context: CheckContext) -> Iterator[Evidence]:
     """Count the partitions that have a lease, and report the stalls and crash loops that `pillarbox status` finds."""
     context.skip_without_relays()
+
     status = context.read_status("mode", "relays", "partitions")
     partitions = status.facts.partitions
     leased = sum(bool(partition.owner) for partition in partitions)
@@ -179,9 +197,11 @@ def fencing(context: CheckContext) -> Iterator[Evidence]:
     """Look for triggers, because only a trigger can change a relay's rows without checking the fencing token."""
     outbox = context.outbox
     yield built_in("a relay's owner name, fencing token and nonce are verified whenever it settles a batch")
+
     triggers = outbox.query_tables(tables.triggers, _FENCED_TABLES)
     for name, table in triggers:
-        drop = f"DROP TRIGGER {outbox.quote(name)}{f' ON {table}' if outbox.dialect == 'postgresql' else ''};"
+        on_table = f" ON {table}" if outbox.dialect == "postgresql" else ""
+        drop = f"DROP TRIGGER {outbox.quote(name)}{on_table};"
         yield warned(f"the trigger {name} on {table} can change the rows that relays write", drop)
 
     if outbox.dialect == "mysql":
@@ -202,6 +222,7 @@ def retry_policy(context: CheckContext) -> Iterator[Evidence]:
     """Check the `relay.retry` settings of this process, which are assumed to be the same as those of the relays."""
     policy = context.config.relay.retry
     yield built_in(f"configured backoff: {policy.base:g} to {policy.cap:g} s, with {policy.max_attempts:,} attempts")
+
     if not policy.jitter:
         yield warned("relay.retry.jitter is off", "export PILLARBOX_RELAY__RETRY__JITTER=true")
 
@@ -209,5 +230,6 @@ def retry_policy(context: CheckContext) -> Iterator[Evidence]:
         fix = "export PILLARBOX_RELAY__RETRY__BASE=1 PILLARBOX_RELAY__RETRY__CAP=60"
         yield warned("the retry delay does not increase", fix)
 
-    if (total := policy.max_attempts * policy.cap) > _MAX_RETRY_SECONDS:
+    total = policy.max_attempts * policy.cap
+    if total > _MAX_RETRY_SECONDS:
         yield warned(f"an event may be retried for {age(total)}", "export PILLARBOX_RELAY__RETRY__MAX_ATTEMPTS=10")

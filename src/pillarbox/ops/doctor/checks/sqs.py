@@ -32,10 +32,7 @@ def sqs_queues(context: CheckContext) -> Iterator[Evidence]:
     routes = context.query_broker(partial(read_routes, timeout=REQUEST_TIMEOUT))
     for name, route in routes.items():
         if route is None:
-            create = "sns create-topic --name" if context.broker_scheme == "sns" else "sqs create-queue --queue-name"
-            fifo = "FifoTopic" if context.broker_scheme == "sns" else "FifoQueue"
-            options = f" --attributes {fifo}=true" if name.endswith(".fifo") else ""
-            yield failed(f"{name!r} does not exist", f"aws {create} {name}{options}")
+            yield failed(f"{name!r} does not exist", _create_command(context.broker_scheme, name))
         elif route.others:
             yield unknown(f"{name}: {counted(route.others, 'subscription')} of other kinds or accounts not checked")
         elif not route.queues:
@@ -47,6 +44,20 @@ def sqs_queues(context: CheckContext) -> Iterator[Evidence]:
         yield from _check_settings(queue, context.options.inbox_retention)
 
     yield from context.report_unchecked_destinations()
+
+
+def _create_command(scheme: str, name: str) -> str:
+    """Return the shell command that creates an SNS topic or an SQS queue."""
+    if scheme == "sns":
+        command = f"aws sns create-topic --name {name}"
+        fifo_attribute = "FifoTopic"
+    else:
+        command = f"aws sqs create-queue --queue-name {name}"
+        fifo_attribute = "FifoQueue"
+
+    if name.endswith(".fifo"):
+        command += f" --attributes {fifo_attribute}=true"
+    return command
 
 
 def _check_settings(queue: Queue, inbox_retention: float) -> Iterator[Evidence]:

@@ -66,18 +66,22 @@ def compare_events_with_rows(connection: Connection, tables: Mapping[str, str]) 
     event_ages: dict[str, dict[str, int]] = {}
     for aggregate_type, aggregate_id, age in connection.execute(text(_NEWEST_EVENT_PER_AGGREGATE)):
         event_ages.setdefault(aggregate_type, {})[aggregate_id] = age
+
     all_tables = inspect(connection).get_table_names()
-    return [
-        _compare_aggregate_type(connection, name, tables.get(name) or _guess_table(name, all_tables), ages)
-        for name, ages in [*event_ages.items()][:_MAX_TABLES]
-    ]
+    comparisons = []
+    for aggregate_type, ages in list(event_ages.items())[:_MAX_TABLES]:
+        table = tables.get(aggregate_type) or _guess_table(aggregate_type, all_tables)
+        comparisons.append(_compare_aggregate_type(connection, aggregate_type, table, ages))
+
+    return comparisons
 
 
 def _guess_table(aggregate_type: str, tables: list[str]) -> str | None:
     """Return the only table that matches the type. For `order`, that can be `order`, `orders` or `shop_order`."""
     spellings = (aggregate_type.lower(), f"{aggregate_type.lower()}s")
     matches = [table for table in tables if table in spellings]
-    matches = matches or [table for table in tables if table.partition("_")[2] in spellings]
+    if not matches:
+        matches = [table for table in tables if table.partition("_")[2] in spellings]
     return matches[0] if len(matches) == 1 else None
 
 
@@ -87,6 +91,7 @@ def _compare_aggregate_type(
     row_ages = _read_row_ages(connection, table, [*event_ages]) if table else None
     if row_ages is None:
         return AggregateComparison(aggregate_type, None)
+
     atomic_count = sum(row_ages.get(key) == age for key, age in event_ages.items())
     separate_ids = tuple(key for key, age in event_ages.items() if row_ages.get(key, age) > age)
     changed_count = len(event_ages) - atomic_count - len(separate_ids)
@@ -101,7 +106,8 @@ def _read_row_ages(connection: Connection, table: str, keys: list[str]) -> dict[
         " JOIN pg_attribute ON attrelid = indrelid AND attnum = indkey[0]"
         " WHERE indisprimary AND indnkeyatts = 1 AND indrelid = to_regclass(:table)"
     )
-    if (primary_key := connection.execute(text(sql), {"table": quoted}).first()) is None:
+    primary_key = connection.execute(text(sql), {"table": quoted}).first()
+    if primary_key is None:
         return None
 
     name, column, column_type = primary_key
@@ -141,18 +147,23 @@ def compare_inbox_with_rows(connection: Connection, consumer: str) -> InboxCompa
         f" ORDER BY event_id DESC LIMIT {_MAX_INBOX_RECORDS}"
     )
     record_ages = [*connection.scalars(text(sql), {"name": consumer})]
+
     tables = connection.execute(text(_BUSINESS_TABLES)).all()
     readable = [name for name, allowed in tables[:_MAX_TABLES] if allowed]
     complete = len(readable) == len(tables)
+
     row_ages = set[int]()
     for name in readable:
         pages = connection.scalar(text("SELECT pg_relation_size(CAST(:name AS regclass)) / 8192"), {"name": name})
         first_page = max(0, pages - _MAX_PAGES)
-        complete &= first_page == 0
+        if first_page > 0:
+            complete = False
+
         sql = f"SELECT DISTINCT age(xmin) FROM ONLY {name} WHERE ctid >= '({first_page},0)' AND age(xmin) = ANY(:ages)"
         row_ages.update(connection.scalars(text(sql), {"ages": record_ages}))
 
-    return InboxComparison(len(record_ages), sum(age in row_ages for age in record_ages), complete)
+    atomic_count = sum(age in row_ages for age in record_ages)
+    return InboxComparison(records=len(record_ages), atomic_count=atomic_count, complete=complete)
 
 
 def largest_transaction(connection: Connection) -> int:
@@ -208,7 +219,8 @@ def read_binlog(connection: Connection, start: BinlogPosition | None) -> list[Bi
     # MariaDB logs each statement with its raw bytes, which may not be valid UTF-8.
     connection.execute(text("SET character_set_results = binary"))
     try:
-        return [*_group_into_transactions(_read_entries(connection, start or _seek_to_tail(connection, end)))]
+        entries = _read_entries(connection, start or _seek_to_tail(connection, end))
+        return list(_group_into_transactions(entries))
     finally:
         if not connection.invalidated:
             connection.execute(text("SET character_set_results = utf8mb4"))
@@ -222,17 +234,26 @@ def _seek_to_tail(connection: Connection, end: BinlogPosition) -> BinlogPosition
     """
     position = BinlogPosition(end.file, _FIRST_OFFSET)
     deadline = time.monotonic() + _SEEK_TIMEOUT
-    while end.offset - position.offset > _TAIL_BYTES and (entries := _show_events(connection, position, _SEEK_STEP, 1)):
+    while end.offset - position.offset > _TAIL_BYTES:
+        entries = _show_events(connection, position, skip=_SEEK_STEP, limit=1)
+        if not entries:
+            break
         if time.monotonic() > deadline:
             return end
         position = entries[0].position
+
     return position
 
 
 def _read_entries(connection: Connection, position: BinlogPosition) -> Iterator[_BinlogEntry]:
     deadline = time.monotonic() + _READ_TIMEOUT
-    while time.monotonic() < deadline and (page := _show_events(connection, position, 0, _ENTRIES_PER_READ + 1)):
+    while time.monotonic() < deadline:
+        page = _show_events(connection, position, skip=0, limit=_ENTRIES_PER_READ + 1)
+        if not page:
+            return
+
         yield from page[:_ENTRIES_PER_READ]
+
         position, event_type, info = page[-1]
         if event_type == "Rotate":  # The log continues in the file that `info` names.
             position = BinlogPosition(info.partition(";")[0], _FIRST_OFFSET)
@@ -249,7 +270,9 @@ def _show_events(connection: Connection, start: BinlogPosition, skip: int, limit
 
 
 def _decode(value: bytes | str | None) -> str:
-    return value[:500].decode(errors="replace") if isinstance(value, bytes) else value or ""
+    if isinstance(value, bytes):
+        return value[:500].decode(errors="replace")
+    return value or ""
 
 
 def _group_into_transactions(entries: Iterable[_BinlogEntry]) -> Iterator[BinlogTransaction]:
@@ -261,10 +284,14 @@ def _group_into_transactions(entries: Iterable[_BinlogEntry]) -> Iterator[Binlog
             start = position
             table_by_id = {}
             inserted = set()
-        elif event_type == "Table_map" and (match := _TABLE_ID.match(info)):
-            table_by_id[match[1]] = match[2]
-        elif event_type.startswith("Write_rows") and (match := _TABLE_ID.match(info)) and match[1] in table_by_id:
-            inserted.add(table_by_id[match[1]])
+        elif event_type == "Table_map":
+            if match := _TABLE_ID.match(info):
+                table_id, table = match.groups()
+                table_by_id[table_id] = table
+        elif event_type.startswith("Write_rows"):
+            match = _TABLE_ID.match(info)
+            if match and match[1] in table_by_id:
+                inserted.add(table_by_id[match[1]])
         elif event_type == "Xid" and start is not None:  # Xid is the entry for a COMMIT.
-            yield BinlogTransaction(start, frozenset(table_by_id.values()), frozenset(inserted))
+            yield BinlogTransaction(start, written=frozenset(table_by_id.values()), inserted=frozenset(inserted))
             start = None

@@ -79,17 +79,23 @@ def collations(connection: Connection, table: str) -> dict[str, str]:
 
 def triggers(connection: Connection, tables: Collection[str]) -> list[tuple[str, str]]:
     """Return `(trigger, table)` pairs. MySQL lists triggers only for a user with the TRIGGER privilege."""
-    sql = {
-        "postgresql": "SELECT t.tgname, c.relname FROM pg_trigger t JOIN pg_class c ON c.oid = t.tgrelid"
-        " WHERE NOT t.tgisinternal AND pg_table_is_visible(c.oid) AND c.relname",
-        "sqlite": "SELECT name, tbl_name FROM sqlite_master WHERE type = 'trigger' AND tbl_name",
-    }.get(
-        connection.dialect.name,
-        "SELECT trigger_name, event_object_table FROM information_schema.triggers"
-        " WHERE event_object_schema = DATABASE() AND event_object_table",
-    )
-    names: BindParameter[str] = bindparam("names", [*map(naming_of(connection).name, tables)], expanding=True)
-    return [(name, table) for name, table in connection.execute(text(f"{sql} IN :names LIMIT 10").bindparams(names))]
+    if connection.dialect.name == "postgresql":
+        sql = (
+            "SELECT t.tgname, c.relname FROM pg_trigger t JOIN pg_class c ON c.oid = t.tgrelid"
+            " WHERE NOT t.tgisinternal AND pg_table_is_visible(c.oid) AND c.relname"
+        )
+    elif connection.dialect.name == "sqlite":
+        sql = "SELECT name, tbl_name FROM sqlite_master WHERE type = 'trigger' AND tbl_name"
+    else:
+        sql = (
+            "SELECT trigger_name, event_object_table FROM information_schema.triggers"
+            " WHERE event_object_schema = DATABASE() AND event_object_table"
+        )
+
+    naming = naming_of(connection)
+    names: BindParameter[str] = bindparam("names", [naming.name(table) for table in tables], expanding=True)
+    rows = connection.execute(text(f"{sql} IN :names LIMIT 10").bindparams(names))
+    return [(name, table) for name, table in rows]
 
 
 def non_transactional_tables(connection: Connection) -> list[tuple[str, str]]:
@@ -104,7 +110,7 @@ def non_transactional_tables(connection: Connection) -> list[tuple[str, str]]:
 def unlogged_tables(connection: Connection, tables: Collection[str]) -> list[str]:
     """Return the names in `tables` that are UNLOGGED tables. PostgreSQL only."""
     sql = "SELECT relname FROM pg_class WHERE relpersistence = 'u' AND pg_table_is_visible(oid)"
-    names = [*map(naming_of(connection).name, tables)]
+    names = [naming_of(connection).name(table) for table in tables]
     return [*connection.scalars(text(f"{sql} AND relname = ANY(:names)"), {"names": names})]
 
 
@@ -133,17 +139,19 @@ def explain_relay_query(connection: Connection) -> QueryPlan:
         from_clause, values = PostgresStatements().ready_from_clause(*arguments)
         lines = connection.exec_driver_sql(f"EXPLAIN (COSTS OFF) SELECT * FROM {from_clause}", values).scalars().all()
         step = next(line.strip(" ->") for line in lines if naming_of(connection).name("pillarbox_ready") in line)
-        return QueryPlan(step, step.startswith("Index") and not any("Sort" in line for line in lines))
+        needs_sort = any("Sort" in line for line in lines)
+        return QueryPlan(step, uses_index=step.startswith("Index") and not needs_sort)
 
     if connection.dialect.name == "sqlite":
         from_clause, values = SqliteStatements().ready_from_clause(*arguments)
         steps = connection.exec_driver_sql(f"EXPLAIN QUERY PLAN SELECT * FROM {from_clause}", values)
         step = next(row.detail for row in steps if "r" in row.detail.split())  # `r` is the alias of pillarbox_ready.
-        return QueryPlan(step, "PRIMARY KEY" in step)
+        return QueryPlan(step, uses_index="PRIMARY KEY" in step)
 
     from_clause, values = MysqlStatements().ready_from_clause([Span(0, 0, 2**62), Span(1, 0, 2**62)], 2_000, "")
     row = connection.exec_driver_sql(f"EXPLAIN FORMAT=TRADITIONAL SELECT * FROM {from_clause}", values).all()[0]
-    return QueryPlan(f"type {row.type}, key {row.key}", row.key == "PRIMARY" and "filesort" not in (row.Extra or ""))
+    uses_index = row.key == "PRIMARY" and "filesort" not in (row.Extra or "")
+    return QueryPlan(f"type {row.type}, key {row.key}", uses_index)
 
 
 # Rows
@@ -154,11 +162,11 @@ def recent_destinations(connection: Connection) -> list[Destination]:
     sql = (
         f"SELECT destination, routing_key, more_destinations FROM pillarbox_event ORDER BY id DESC LIMIT {SAMPLE_SIZE}"
     )
-    counts = Counter(
-        destination
-        for name, routing_key, more_destinations in connection.execute(text(sql))
-        for destination in [Destination(name, routing_key), *(parse_more_destinations(more_destinations) or ())]
-    )
+    counts = Counter[Destination]()
+    for name, routing_key, more_destinations in connection.execute(text(sql)):
+        counts[Destination(name, routing_key)] += 1
+        counts.update(parse_more_destinations(more_destinations) or ())
+
     return [destination for destination, _ in counts.most_common()]
 
 
@@ -202,10 +210,16 @@ def newest_inbox_record_ages(connection: Connection) -> dict[str, float]:
         f"SELECT {clock.age(connection, 'applied_at')} FROM pillarbox_inbox_event WHERE consumer = :name"
         " AND applied_at IS NOT NULL ORDER BY event_id DESC LIMIT 1"
     )
+
     name = ""
-    while len(ages) < _MAX_CONSUMERS and (name := connection.scalar(next_consumer, {"name": name})) is not None:
+    while len(ages) < _MAX_CONSUMERS:
+        name = connection.scalar(next_consumer, {"name": name})
+        if name is None:
+            break
+
         # The result is None if the consumer's records were pruned after the previous query.
-        if (seconds := connection.scalar(newest, {"name": name})) is not None:
+        seconds = connection.scalar(newest, {"name": name})
+        if seconds is not None:
             ages[name] = max(0.0, float(seconds))
 
     return ages
