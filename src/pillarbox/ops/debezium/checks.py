@@ -92,11 +92,11 @@ SYNCHRONOUS_STANDBY: Final = Problem(
 
 def find_problems(status: ConnectorStatus) -> list[Problem]:
     """Return all problems. Fatal problems come first, and causes come before their effects."""
-    skipped = [describe_skipped(status.skipped)] if status.skipped and status.is_publisher else []
-    return sorted(
-        (*_find_database_problems(status), *_find_connector_problems(status), *skipped),
-        key=lambda problem: not problem.fatal,
-    )
+    problems = [*_find_database_problems(status), *_find_connector_problems(status)]
+    if status.skipped and status.is_publisher:
+        problems.append(describe_skipped(status.skipped))
+
+    return sorted(problems, key=lambda problem: not problem.fatal)
 
 
 def describe_skipped(skipped: SkippedEvents) -> Problem:
@@ -129,7 +129,8 @@ def _find_database_problems(status: ConnectorStatus) -> Iterator[Problem]:
     if status.log.lost:
         yield Problem("position-lost", status.log.lost, _SNAPSHOT_FIX)
 
-    if (behind := status.log.unread_bytes or 0) > _FAR_BEHIND_BYTES:
+    behind = status.log.unread_bytes or 0
+    if behind > _FAR_BEHIND_BYTES:
         fix = "Make sure that the connector is running and catches up before the disk is full or the log expires."
         yield Problem("far-behind", f"The connector still needs {behind / 2**30:.1f} GiB of log.", fix, fatal=False)
 

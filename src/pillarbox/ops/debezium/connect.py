@@ -88,7 +88,9 @@ class ConnectClient:
 
         self._tls = load_tls_context(options).current() if parts.scheme == "https" else None
         self._base_url = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path.rstrip('/')}"
-        self._credentials = parts.username and unquote(f"{parts.username}:{parts.password or ''}").encode()
+        self._credentials: bytes | None = None
+        if parts.username:
+            self._credentials = unquote(f"{parts.username}:{parts.password or ''}").encode()
 
     def is_ready(self) -> bool:
         """Return True if the worker has joined its group and accepts requests. This requires Kafka 3.9 or newer."""
@@ -109,10 +111,11 @@ class ConnectClient:
     def call(self, method: str, path: str, body: object = None) -> Any:
         """Send a request, retrying during a rebalance. Return the JSON response, or None if a GET finds nothing."""
         deadline = time.monotonic() + TIMEOUT
-        while _is_rebalancing(*(reply := self._request(method, path, body))) and time.monotonic() < deadline:
+        status, text = self._request(method, path, body)
+        while _is_rebalancing(status, text) and time.monotonic() < deadline:
             time.sleep(_POLL_INTERVAL)
+            status, text = self._request(method, path, body)
 
-        status, text = reply
         if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
             raise KafkaConnectUnavailableError(
                 f"{self.redacted_url} rejected the credentials (HTTP {status}).",
@@ -179,16 +182,26 @@ class Connector:
         response = self._call("GET", "/status")
         if response is None:
             return None
+
         connector = response["connector"]
         task = next(iter(response["tasks"]), dict[str, str]())
         trace = task.get("trace") or connector.get("trace") or ""
         failure = " ".join(mask_text(line, 1_500) for line in trace.splitlines() if not line.startswith("\t"))
-        return ConnectorState(connector["state"], task.get("state"), (task or connector)["worker_id"], failure)
+        return ConnectorState(
+            connector=connector["state"],
+            task=task.get("state"),
+            worker=(task or connector)["worker_id"],
+            failure=failure,
+        )
 
     def offset(self) -> dict[str, Any] | None:
         """Return the database log position where the connector would resume after a crash, or None if it has none."""
         response = self._call("GET", "/offsets")
-        return response["offsets"][0]["offset"] if response and response["offsets"] else None
+        if not response or not response["offsets"]:
+            return None
+
+        offset: dict[str, Any] | None = response["offsets"][0]["offset"]
+        return offset
 
     def create(self, settings: Mapping[str, str]) -> None:
         """Create the connector in the STOPPED state."""
@@ -208,9 +221,11 @@ class Connector:
     def is_running(self) -> bool:
         """Return True if the task is running. Raise ConnectorFailedError (PB-113) if it has failed."""
         state = self.state()
-        if state is not None and state.failure:
+        if state is None:
+            return False
+        if state.failure:
             raise ConnectorFailedError(f"The connector {self.name} has failed: {state.failure}")
-        return state is not None and state.task == "RUNNING"
+        return state.task == "RUNNING"
 
     def stop(self) -> None:
         """Stop the connector and wait until its task has ended. The task stores its offset when it ends."""

@@ -117,7 +117,9 @@ def parse_offset(offset: Offset | None) -> int | None:
     """
     if offset is None or offset.get("snapshot"):
         return None
-    return to_offset(offset["file"], offset["pos"]) if "file" in offset else offset.get("lsn_commit")
+    if "file" in offset:  # MySQL and MariaDB
+        return to_offset(offset["file"], offset["pos"])
+    return offset.get("lsn_commit")
 
 
 def to_offset(file: str, offset: int) -> int:
@@ -132,8 +134,9 @@ def to_offset(file: str, offset: int) -> int:
 def require_overrides(untranslatable: Collection[str], settings: Collection[str], overrides: Mapping[str, str]) -> None:
     """If some TLS options are ``untranslatable``, require the user's ``overrides`` to contain all ``settings``."""
     if untranslatable and not all(setting in overrides for setting in settings):
+        set_options = " ".join(f"--set {name}=…" for name in settings)
         raise ConfigError(
             f"These TLS options cannot be translated for Debezium: {', '.join(sorted(untranslatable))}.",
-            fix=f"Configure the connector's TLS yourself: {' '.join(f'--set {name}=…' for name in settings)}, and --set"
+            fix=f"Configure the connector's TLS yourself: {set_options}, and --set"
             " for the trust store and key store on the workers.",
         )

@@ -54,24 +54,32 @@ def locate_table(connection: Connection) -> CapturedTable:
     """Describe the event table. Raise InvalidUrlError (PB-002) if Debezium does not support the database."""
     server = detect_capabilities(connection).server
     naming = naming_of(connection.engine)
-    if (kind := _KINDS.get(server)) is None:
+    kind = _KINDS.get(server)
+    if kind is None:
         raise InvalidUrlError(f"Debezium cannot read {server}.", fix="Run `pillarbox relay` instead.")
 
     ((database, schema),) = fetch(connection, kind.location_query)
     prefix = f"{connection.dialect.identifier_preparer.quote_identifier(schema)}.{naming.qualifier}"
     snapshot = add_prefix(f"SELECT e.* FROM pillarbox_event e WHERE {IS_UNCONFIRMED} ORDER BY e.id", prefix)
     return CapturedTable(
-        kind, database, schema, naming.name("pillarbox_event"), snapshot, read_connection_tls(connection)
+        kind=kind,
+        database=database,
+        schema=schema,
+        name=naming.name("pillarbox_event"),
+        snapshot=snapshot,
+        tls=read_connection_tls(connection),
     )
 
 
 def identify_connector(connection: Connection, name: str | None) -> tuple[CapturedTable, str]:
     """Return the event table and the connector's name. A registered connector keeps its name."""
     table = locate_table(connection)
-    if (registered := read_connector(connection)) is not None:
+    registered = read_connector(connection)
+    if registered is not None:
         if name not in (None, registered):
             raise ConfigError(f"This outbox already has the connector {registered}.", fix="Omit --name.")
         name = registered
+
     return table, connector_name(table, connection.engine.url, name)
 
 
@@ -125,7 +133,9 @@ class ConnectorManager:
         self._run_in_autocommit(self.table.kind.check_server)
         _check_can_register(self.status(), snapshot=snapshot or is_switch)
         _check_plugins(self.connector.connect, settings)
-        if is_new := self.connector.settings() is None:
+
+        is_new = self.connector.settings() is None
+        if is_new:
             self.connector.create(settings)
         else:
             self.connector.configure(settings)
@@ -171,21 +181,30 @@ class ConnectorManager:
     def status(self) -> ConnectorStatus:
         """Query Kafka Connect and the database for the current status."""
         settings = self.connector.settings()
-        state, offset = (None, None) if settings is None else (self.connector.state(), self.connector.offset())
+        state = None
+        offset = None
+        if settings is not None:
+            state = self.connector.state()
+            offset = self.connector.offset()
+
         required = required_settings(self.name, self.table)
+        changed_settings = {}
+        if settings:
+            changed_settings = {key: value for key, value in required.items() if settings.get(key) != value}
 
         def read_status(connection: Connection) -> ConnectorStatus:
             misconfiguration = self._describe_misconfiguration(connection)
+            is_publisher = read_connector(connection) is not None
+            log = ConnectorLog() if misconfiguration else self.table.kind.inspect_log(connection, self.name, offset)
+
             return ConnectorStatus(
                 name=self.name,
-                is_publisher=read_connector(connection) is not None,
+                is_publisher=is_publisher,
                 state=state,
                 offset=offset,
-                log=ConnectorLog() if misconfiguration else self.table.kind.inspect_log(connection, self.name, offset),
+                log=log,
                 unconfirmed_seconds=oldest_age(connection, read_partition_count(connection)),
-                changed_settings={
-                    key: value for key, value in required.items() if settings and settings.get(key) != value
-                },
+                changed_settings=changed_settings,
                 needs_relay=_needs_relay(connection),
                 misconfiguration=misconfiguration,
                 skipped=receipts.read_skipped(connection),
@@ -216,12 +235,15 @@ class ConnectorManager:
         self._read_offset_or_fail()  # Fail early if the connector has a fatal problem.
         highest_id = self._transactions.read(read_highest_id)
         written = self._catch_up_and_write_receipts(reader, timeout)
+
         # An event that is still unconfirmed may have committed after the wait began. It is committed now, so after a
         # second wait, it is either in Kafka or was skipped.
-        if missing := receipts.list_unconfirmed(self._transactions, highest_id):
+        missing = receipts.list_unconfirmed(self._transactions, highest_id)
+        if missing:
             written += self._catch_up_and_write_receipts(reader, timeout)
 
-        if skipped := self._transactions.write(partial(receipts.record_skipped, row_ids=missing)):
+        skipped = self._transactions.write(partial(receipts.record_skipped, row_ids=missing))
+        if skipped:
             problem = checks.describe_skipped(skipped)
             raise EventsSkippedError(problem.message, fix=problem.fix)
 
@@ -243,7 +265,11 @@ class ConnectorManager:
         An offset beyond the end of the log is ignored, because it was stored for another database server.
         """
         deadline = time.monotonic() + timeout
-        while not target <= (parse_offset(self._read_offset_or_fail()) or -1) <= self._read_end_offset():
+        while True:
+            offset = parse_offset(self._read_offset_or_fail()) or -1
+            if target <= offset <= self._read_end_offset():
+                return
+
             if time.monotonic() > deadline:
                 raise ConnectorFailedError(
                     f"The connector {self.name} has not caught up within {timeout:g} s.",
@@ -309,7 +335,8 @@ def _check_can_register(status: ConnectorStatus, *, snapshot: bool) -> None:
 
 def _check_plugins(connect: ConnectClient, settings: Mapping[str, str]) -> None:
     installed = connect.plugins()
-    if (connector_class := settings["connector.class"]) not in installed:
+    connector_class = settings["connector.class"]
+    if connector_class not in installed:
         raise ConnectorFailedError(
             f"{connector_class} is not installed on the workers.", fix="Add Debezium 3.6 to their plugin.path."
         )

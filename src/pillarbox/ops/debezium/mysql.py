@@ -67,9 +67,16 @@ class Mysql(DatabaseKind):
 
     def tls_settings(self, tls: Tls | None, broker: ResolvedBroker, overrides: Mapping[str, str]) -> dict[str, str]:
         # Only the mode can be translated, because Java reads key stores instead of PEM files.
-        require_overrides(UNKNOWN_TLS_OPTIONS if tls is None else tls.options, ["database.ssl.mode"], overrides)
-        mode = None if tls is None or tls.mode == "prefer" else self._translate_tls_mode(tls.mode)
-        return ({"database.ssl.mode": mode} if mode else {}) | _schema_history_tls_settings(broker, overrides)
+        untranslatable = UNKNOWN_TLS_OPTIONS if tls is None else tls.options
+        require_overrides(untranslatable, ["database.ssl.mode"], overrides)
+
+        settings = {}
+        if tls is not None and tls.mode != "prefer":
+            mode = self._translate_tls_mode(tls.mode)
+            if mode:
+                settings["database.ssl.mode"] = mode
+
+        return settings | _schema_history_tls_settings(broker, overrides)
 
     def inspect_log(self, connection: Connection, name: str, offset: Offset | None) -> ConnectorLog:
         if offset is None:
@@ -77,7 +84,7 @@ class Mysql(DatabaseKind):
 
         file = offset["file"]
         position = offset["pos"]
-        file_sizes = {row[0]: row[1] for row in fetch(connection, "SHOW BINARY LOGS")}
+        file_sizes = {log_name: size for log_name, size, *_ in fetch(connection, "SHOW BINARY LOGS")}
         if file_sizes.get(file, -1) < position:
             return ConnectorLog(f"The server no longer has {file}:{position}. Its oldest file is {min(file_sizes)}.")
 
@@ -86,12 +93,16 @@ class Mysql(DatabaseKind):
 
     def check_server(self, connection: Connection) -> None:
         """Check the server's variables and filters, and the user's privileges."""
-        required = _REQUIRED_SETTINGS | (_REQUIRED_IN_CLUSTER if is_multi_primary(connection) else {})
-        problems = {
-            f"{name} is {value}": required[name][1]
-            for name, value in _read_variables(connection, *required).items()
-            if value != required[name][0]
-        }
+        required = dict(_REQUIRED_SETTINGS)
+        if is_multi_primary(connection):
+            required |= _REQUIRED_IN_CLUSTER
+
+        problems = {}
+        for name, value in _read_variables(connection, *required).items():
+            required_value, fix = required[name]
+            if value != required_value:
+                problems[f"{name} is {value}"] = fix
+
         if problems:
             raise LogMisconfiguredError.from_problems(problems)
 
@@ -99,7 +110,8 @@ class Mysql(DatabaseKind):
             _check_database_is_logged(connection)
 
     def read_end_offset(self, connection: Connection) -> int:
-        return to_offset(*_read_binlog_status(connection)[:2])
+        file, size, _, _ = _read_binlog_status(connection)
+        return to_offset(file, size)
 
     def _translate_tls_mode(self, mode: str) -> str | None:
         return MYSQL_MODES[mode].lower()
@@ -118,22 +130,29 @@ def _schema_history_tls_settings(broker: ResolvedBroker, overrides: Mapping[str,
     settings = [f"schema.history.internal.{client}.security.protocol" for client in ("producer", "consumer")]
     options = {**url.options, **(broker.options.get("config") or {})}
     require_overrides([name for name in options if "ssl." in name], settings, overrides)
-    protocol = options.get("security.protocol", "" if url.user is None else "SASL_SSL").upper()
+
+    default_protocol = "" if url.user is None else "SASL_SSL"
+    protocol = options.get("security.protocol", default_protocol).upper()
     return dict.fromkeys(settings, protocol) if protocol else {}
 
 
 def _read_binlog_status(connection: Connection) -> tuple[str, int, str, str]:
     """Return ``(current file, its size, binlog-do-db, binlog-ignore-db)``. All are empty or 0 if the log is off."""
     has_new_syntax = not is_mariadb(connection) and (connection.dialect.server_version_info or ()) >= (8, 2)
-    rows = fetch(connection, "SHOW BINARY LOG STATUS" if has_new_syntax else "SHOW MASTER STATUS")
-    file, size, included, ignored, *_ = rows[0] if rows else ("", 0, "", "")
+    sql = "SHOW BINARY LOG STATUS" if has_new_syntax else "SHOW MASTER STATUS"
+    rows = fetch(connection, sql)
+    if not rows:
+        return "", 0, "", ""
+
+    file, size, included, ignored, *_ = rows[0]
     return file, size, included or "", ignored or ""
 
 
 def _read_variables(connection: Connection, *names: str) -> dict[str, str]:
     """Return the values of those global variables that exist on this server."""
     literals = ", ".join(f"'{name}'" for name in names)
-    return {row[0]: row[1] for row in fetch(connection, f"SHOW GLOBAL VARIABLES WHERE variable_name IN ({literals})")}
+    rows = fetch(connection, f"SHOW GLOBAL VARIABLES WHERE variable_name IN ({literals})")
+    return {name: value for name, value, *_ in rows}
 
 
 @contextmanager
@@ -143,6 +162,7 @@ def _explain_missing_privileges(connection: Connection) -> Iterator[None]:
     except exc.DBAPIError as error:
         if classify_error(error) is not ErrorKind.ACCESS_DENIED:
             raise
+
         user, _, host = fetch(connection, "SELECT CURRENT_USER()")[0][0].rpartition("@")
         grant = f"GRANT REPLICATION SLAVE, REPLICATION CLIENT, RELOAD ON *.* TO '{user}'@'{host}';"
         raise LogMisconfiguredError.from_problems({f"{user} may not read the binary log": grant}) from error
@@ -154,7 +174,9 @@ def _check_database_is_logged(connection: Connection) -> None:
     ((database, ignores_case),) = fetch(connection, "SELECT DATABASE(), @@lower_case_table_names")
 
     def lists_database(names: str) -> bool:
-        return f",{database.lower()}," in f",{names.lower()}," if ignores_case else f",{database}," in f",{names},"
+        if ignores_case:
+            return f",{database.lower()}," in f",{names.lower()},"
+        return f",{database}," in f",{names},"
 
     # The server ignores binlog-ignore-db when binlog-do-db is set.
     if included and not lists_database(included):

@@ -94,7 +94,8 @@ class Postgres(DatabaseKind):
             return {**settings, mode_setting: "verify-full", "database.sslfactory": factory}
 
         verifies_ca = tls.mode == "require" and "sslrootcert" in tls.options  # libpq treats this as verify-ca.
-        return {**settings, mode_setting: "verify-ca" if verifies_ca else tls.mode}
+        mode = "verify-ca" if verifies_ca else tls.mode
+        return {**settings, mode_setting: mode}
 
     def inspect_log(self, connection: Connection, name: str, offset: Offset | None) -> ConnectorLog:
         rows = fetch(
@@ -107,17 +108,20 @@ class Postgres(DatabaseKind):
             (name,),
         )
         if not rows:
-            return ConnectorLog("" if offset is None else f"The slot {name} was dropped, or lost in a failover.")
+            if offset is None:
+                return ConnectorLog()
+            return ConnectorLog(lost=f"The slot {name} was dropped, or lost in a failover.")
 
         ((is_active, wal_status, behind, is_in_publication),) = rows
         if wal_status == "lost":
-            return ConnectorLog(f"The server has invalidated the slot {name} (max_slot_wal_keep_size).")
+            return ConnectorLog(lost=f"The server has invalidated the slot {name} (max_slot_wal_keep_size).")
 
         lost = "" if is_in_publication else f"The publication {name} does not include all events."
-        return ConnectorLog(lost, int(behind or 0), is_active)
+        return ConnectorLog(lost=lost, unread_bytes=int(behind or 0), is_slot_active=is_active)
 
     def counts_as_standby(self, connection: Connection) -> bool:
-        return can_be_synchronous(fetch(connection, "SHOW synchronous_standby_names")[0][0], "Debezium Streaming")
+        standby_names = fetch(connection, "SHOW synchronous_standby_names")[0][0]
+        return can_be_synchronous(standby_names, "Debezium Streaming")
 
     def check_server(self, connection: Connection) -> None:
         """Check the server's version and WAL level, the user's privileges, and that there is no connection pooler."""
@@ -134,7 +138,9 @@ class Postgres(DatabaseKind):
             )
 
         ((level, user, can_replicate),) = fetch(connection, _WAL_LEVEL_AND_USER)
-        problems = {} if can_replicate else {f"{user} has no REPLICATION privilege": f"ALTER ROLE {user} REPLICATION;"}
+        problems = {}
+        if not can_replicate:
+            problems[f"{user} has no REPLICATION privilege"] = f"ALTER ROLE {user} REPLICATION;"
         if level != "logical":
             problems[f"wal_level is {level}"] = "ALTER SYSTEM SET wal_level = logical; and restart the server."
 
@@ -155,7 +161,11 @@ class Postgres(DatabaseKind):
         return int(high, 16) << 32 | int(low, 16)
 
     def drop_slot(self, connection: Connection, name: str) -> None:
-        """Keep a slot of another database, such as the original of a copy, and a publication of another role."""
+        """Drop the connector's replication slot and its publication.
+
+        Keep a slot that belongs to another database, such as the one from which this database was copied. Also keep a
+        publication that belongs to another role.
+        """
 
         def try_to_drop() -> bool:
             fetch(connection, f"SELECT pg_drop_replication_slot(slot_name) {_OWN_SLOT} AND NOT active", (name,))
@@ -191,12 +201,16 @@ def _describe_transactions(connection: Connection, transactions: set[Any]) -> st
     rows = fetch(connection, _DESCRIBE_TRANSACTIONS, ([transaction for (transaction,) in transactions],))
     names = []
     for pid, gid, database, user, application, state, age in rows[:_MAX_DESCRIBED]:
-        details = [f"database {database}", f"user {user}", application and f"application {application!r}", state]
+        details = [f"database {database}", f"user {user}"]
+        if application:
+            details.append(f"application {application!r}")
+        if state:
+            details.append(state)
         if age is not None:  # The state and age of another user's session require pg_read_all_stats.
             details.append(f"open for {age} s")
 
         name = f"process {pid}" if gid is None else f"prepared transaction {gid!r}"
-        names.append(f"{name} ({', '.join(filter(None, details))})")
+        names.append(f"{name} ({', '.join(details)})")
 
     if len(rows) > _MAX_DESCRIBED:
         names.append(f"{len(rows) - _MAX_DESCRIBED} more")

@@ -54,17 +54,16 @@ class SkippedEvents:
 
 def write_receipts(transactions: Transactions, reader: TopicReader) -> int:
     """Replace the ready row of each event that is in Kafka with a receipt. Return the number of new receipts."""
-    return sum(
-        transactions.write(partial(insert_receipts, topic=topic, records=records))
-        for topic, records in _read_topics(reader, _iterate_unconfirmed(transactions))
-    )
+    written = 0
+    for topic, records in _read_topics(reader, _iterate_unconfirmed(transactions)):
+        written += transactions.write(partial(insert_receipts, topic=topic, records=records))
+    return written
 
 
 def list_unconfirmed(transactions: Transactions, highest_id: int) -> set[int]:
     """Return the row IDs of up to `MAX_MISSING` unconfirmed events that are not above ``highest_id``."""
-    return set(
-        islice((event.id for event in _iterate_unconfirmed(transactions) if event.id <= highest_id), MAX_MISSING)
-    )
+    row_ids = (event.id for event in _iterate_unconfirmed(transactions) if event.id <= highest_id)
+    return set(islice(row_ids, MAX_MISSING))
 
 
 def record_skipped(connection: Connection, row_ids: Collection[int]) -> SkippedEvents | None:
@@ -73,14 +72,15 @@ def record_skipped(connection: Connection, row_ids: Collection[int]) -> SkippedE
     kind = incidents.DEBEZIUM_SKIPPED
     ids = []
     for chunk in chunked(sorted(row_ids), _PAGE_SIZE):
-        ids += [event.id for event in _read_unconfirmed(connection, f"e.id IN ({', '.join(map(str, chunk))})")]
+        condition = f"e.id IN ({', '.join(map(str, chunk))})"
+        ids += [event.id for event in _read_unconfirmed(connection, condition)]
 
     if not ids:
         incidents.remove(connection, kind)
         return None
 
     incidents.write(connection, kind, by="debezium confirm", events=len(ids), ids=(ids[0], ids[-1]), incident_id=kind)
-    return SkippedEvents(len(ids), ids[0], ids[-1])
+    return SkippedEvents(events=len(ids), first_id=ids[0], last_id=ids[-1])
 
 
 def sample_overdue_events(connection: Connection, seconds: float) -> list[UnconfirmedEvent]:
@@ -88,7 +88,10 @@ def sample_overdue_events(connection: Connection, seconds: float) -> list[Unconf
     is_overdue = f"{clock.age(connection, 'recorded_at')} > {seconds:f}"
     page = f"SELECT id FROM pillarbox_event WHERE {is_overdue} ORDER BY id DESC LIMIT {_PAGE_SIZE}"
     ((first, last),) = fetch(connection, f"SELECT MIN(id), MAX(id) FROM ({page}) p")
-    return [] if last is None else _read_unconfirmed(connection, f"e.id BETWEEN {first:d} AND {last:d}")
+    if last is None:
+        return []
+
+    return _read_unconfirmed(connection, f"e.id BETWEEN {first:d} AND {last:d}")
 
 
 def find_missing_in_kafka(reader: TopicReader, events: Sequence[UnconfirmedEvent]) -> list[str]:
@@ -99,13 +102,18 @@ def find_missing_in_kafka(reader: TopicReader, events: Sequence[UnconfirmedEvent
             missing.pop((topic, record.event_id), None)
         if not missing:
             break
+
     return [event_id for _, event_id in missing]
 
 
 def read_skipped(connection: Connection) -> SkippedEvents | None:
     """Return the events that the last `pillarbox debezium confirm` did not find in Kafka."""
     rows = incidents.newest(connection, incidents.DEBEZIUM_SKIPPED, 1)
-    return SkippedEvents(rows[0].events, rows[0].first_id, rows[0].last_id) if rows else None
+    if not rows:
+        return None
+
+    incident = rows[0]
+    return SkippedEvents(events=incident.events, first_id=incident.first_id, last_id=incident.last_id)
 
 
 def _iterate_unconfirmed(transactions: Transactions) -> Iterator[UnconfirmedEvent]:
@@ -114,7 +122,8 @@ def _iterate_unconfirmed(transactions: Transactions) -> Iterator[UnconfirmedEven
     for partition_no in range(transactions.read(read_partition_count)):
         after = 0
         while ids := transactions.read(partial(_read_ready_ids, partition_no=partition_no, after=after, to=highest_id)):
-            yield from transactions.read(partial(_read_unconfirmed, condition=f"e.id IN ({', '.join(map(str, ids))})"))
+            condition = f"e.id IN ({', '.join(map(str, ids))})"
+            yield from transactions.read(partial(_read_unconfirmed, condition=condition))
             after = ids[-1]
 
 
@@ -148,5 +157,6 @@ def _read_topics(
         except SourceMissingError:
             offsets = {}  # The caller reports all events of this topic as missing.
 
-        for records in reader.read(topic, offsets) if offsets else ():
-            yield topic, records
+        if offsets:
+            for records in reader.read(topic, offsets):
+                yield topic, records

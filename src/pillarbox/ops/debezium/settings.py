@@ -37,7 +37,9 @@ RECORD_FORMAT: Final = {
     "transforms.outbox.table.field.event.payload": "payload",
     "transforms.outbox.route.by.field": "destination",
     "transforms.outbox.route.topic.replacement": "${routedByValue}",
-    "transforms.outbox.table.fields.additional.placement": ",".join(map(":header:".join, _HEADERS.items())),
+    "transforms.outbox.table.fields.additional.placement": ",".join(
+        f"{column}:header:{header}" for column, header in _HEADERS.items()
+    ),
     "time.precision.mode": "isostring",
     "extended.headers.enabled": "false",
     "key.converter": _STRING_CONVERTER,
@@ -155,7 +157,8 @@ def connector_settings(
     required = required_settings(name, table)
     bootstrap = bootstrap_servers(broker.url)
     overrides = options.overrides
-    if conflicts := sorted(key for key, value in overrides.items() if required.get(key, value) != value):
+    conflicts = sorted(key for key, value in overrides.items() if key in required and required[key] != value)
+    if conflicts:
         raise ConfigError(
             f"Changing {conflicts[0]} could alter or lose records.", fix="Remove it from the --set options."
         )
@@ -164,6 +167,7 @@ def connector_settings(
     if options.plugin:
         transforms = {"transforms": "outbox,headers", "transforms.headers.type": PLUGIN_CLASS}
 
+    tuning = TUNED if options.tuned else {}
     return {
         "database.hostname": url.host or "localhost",
         "database.user": url.username or "",
@@ -173,7 +177,7 @@ def connector_settings(
         **transforms,
         **required,
         **_RUNTIME_SETTINGS,
-        **(TUNED if options.tuned else {}),
+        **tuning,
         **overrides,
     }
 
@@ -201,7 +205,15 @@ def bootstrap_servers(broker: str) -> str:
             f"Debezium cannot publish to {mask_whole_url(broker)}.",
             fix="Use a URL like kafka://host:9092. Other brokers and CloudEvents require a relay.",
         )
-    return ",".join(host if re.search(r":\d+$", host) else f"{host}:9092" for host in match[1].split(","))
+
+    addresses = []
+    for address in match[1].split(","):
+        if re.search(r":\d+$", address):
+            addresses.append(address)
+        else:
+            addresses.append(f"{address}:9092")
+
+    return ",".join(addresses)
 
 
 def mask_settings(settings: Mapping[str, str]) -> dict[str, str]:
