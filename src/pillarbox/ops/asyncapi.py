@@ -62,16 +62,22 @@ def build_document(
     document = _Document()
     uses_cloudevents = broker.scheme == "kafka" and CLOUDEVENTS_OPTION in parse_qs(broker.url.partition("?")[2])
     broker_format: _Format = "cloudevents" if uses_cloudevents else "plain"
+
     declared = [_EventSchema(declared_type(cls).name, cls) for cls in classes]
     declared.sort(key=lambda event: (event.name, event.version, repr(event.payload_type)))
 
-    routes_by_name = {key if isinstance(key, str) else declared_type(key).name: to for key, to in routes.items()}
+    routes_by_name = {}
+    for key, to in routes.items():
+        name = key if isinstance(key, str) else declared_type(key).name
+        routes_by_name[name] = to
+
     for name, to in routes_by_name.items():
         for event in _find_versions(name, declared, routes):
             for destination in destinations(to):
-                channel = document.add_channel(*_describe_destination(destination, name, broker.scheme))
+                channel_name, fields = _describe_destination(destination, name, broker.scheme)
+                channel = document.add_channel(channel_name, fields)
                 message = document.add_message(event, broker_format)
-                document.add_operation("send", "send", channel, message)
+                document.add_operation(action="send", name="send", channel=channel, message=message)
 
     used_names = set(routes_by_name)
     for consumer in consumers:
@@ -89,12 +95,14 @@ def _find_versions(name: str, declared: list[_EventSchema], routes: Routes) -> l
     """Return the class of each version of an event type. A class that is a key of the routes takes precedence."""
     events = [event for event in declared if event.name == name]
     routed_versions = {event.version for event in events if event.payload_type in routes}
+
     by_version: dict[int | None, _EventSchema] = {}
     for event in events:
         if event.payload_type not in routes and event.version in routed_versions:
             continue
 
-        if (other := by_version.setdefault(event.version, event)) != event:
+        other = by_version.setdefault(event.version, event)
+        if other != event:
             raise DuplicateEventTypeError(
                 f"Both {other.payload_type} and {event.payload_type} declare version {event.version} of {name!r}.",
                 fix="Use the class that the application publishes as the key of its route.",
@@ -110,6 +118,7 @@ def _describe_destination(destination: Destination, event_type: str, scheme: str
         address = event_type if routing_key is None else routing_key
         binding = {"is": "routingKey", "exchange": {"name": name}}
         return f"{name}.{address}".strip("."), {"address": address, "bindings": {"amqp": binding}}
+
     address = f"{name}.{routing_key}" if scheme == "nats" and routing_key else name
     return address, {"address": address}
 
@@ -125,10 +134,16 @@ def _add_consumer(document: _Document, consumer: Consumer) -> None:
         channel = document.add_channel(fields["address"], fields)
         for name in consumer.event_types:
             types = [handler.payload_type for handler in runtime.handlers.for_type(name)]
-            for payload_type in [each for each in types if each not in (Any, object, bytes)] or [Any]:
-                event = _EventSchema(name, payload_type)
-                for message in document.find_sent(channel, name) or [document.add_message(event, "received")]:
-                    document.add_operation("receive", f"receive.{consumer.name}", channel, message)
+            payload_classes = [cls for cls in types if cls not in (Any, object, bytes)]
+            for payload_type in payload_classes or [Any]:
+                messages = document.find_sent(channel, name)
+                if not messages:
+                    messages = [document.add_message(_EventSchema(name, payload_type), "received")]
+
+                for message in messages:
+                    document.add_operation(
+                        action="receive", name=f"receive.{consumer.name}", channel=channel, message=message
+                    )
 
 
 class _Document:
@@ -158,7 +173,8 @@ class _Document:
         if message_format != "received":
             message["headers"] = _describe_headers(event, message_format)
 
-        message |= self._describe_payload(event, key, "validation" if message_format == "received" else "serialization")
+        mode: SchemaMode = "validation" if message_format == "received" else "serialization"
+        message |= self._describe_payload(event, key, mode)
         self._messages[key] = message
         return key
 
@@ -169,10 +185,13 @@ class _Document:
 
     def add_operation(self, action: Literal["send", "receive"], name: str, channel: str, message: str) -> None:
         self._channels[channel]["messages"][message] = {"$ref": f"#/components/messages/{message}"}
+
         key = self._choose_key((name, channel), f"{name}.{channel}", self._operations)
         operation: Any = {"action": action, "channel": {"$ref": f"#/channels/{channel}"}, "messages": []}
         messages = self._operations.setdefault(key, operation)["messages"]
-        if (reference := {"$ref": f"#/channels/{channel}/messages/{message}"}) not in messages:
+
+        reference = {"$ref": f"#/channels/{channel}/messages/{message}"}
+        if reference not in messages:
             messages.append(reference)
 
     def to_dict(self, title: str, version: str) -> dict[str, Any]:
@@ -185,7 +204,10 @@ class _Document:
         }
 
     def _choose_key(self, identity: Hashable, name: str, taken: Collection[str]) -> str:
-        """AsyncAPI allows few characters in a key, so different names can need a number to stay different."""
+        """Return the key of a part of the document. For a new part, derive an unused key from ``name``.
+
+        AsyncAPI allows few characters in a key, so different names can need a number to stay different.
+        """
         if identity not in self._keys:
             base = re.sub(r"[^A-Za-z0-9._-]", "_", name)
             candidates = (base, *(f"{base}-{number}" for number in range(2, len(taken) + 2)))
@@ -222,6 +244,7 @@ def _describe_headers(event: _EventSchema, message_format: _Format) -> Schema:
         CONTENT_TYPE: text,
     }
     optional = {AGGREGATE_TYPE: text, AGGREGATE_ID: text}
+
     if message_format == "cloudevents":
         required = {cloudevents.NAMES[name]: schema for name, schema in required.items()}
         required |= {cloudevents.SOURCE: text, cloudevents.SPEC_VERSION: text | {"const": "1.0"}}
