@@ -97,7 +97,7 @@ _PURGED: Final = {
 
 def needs_metadata(code: int) -> bool:
     """Return whether `classify_error` needs a ``problem`` (from the topic's metadata) to classify this code."""
-    return not {code} & (_PERMANENT | MISSING | _NOT_WRITTEN | _ADVICE.keys())
+    return code not in (_PERMANENT | MISSING | _NOT_WRITTEN | _ADVICE.keys())
 
 
 _PARTITION_ERRORS: Final = frozenset(
@@ -124,9 +124,9 @@ def classify_error(code: int, text: str, *, problem: str | None = None, broker_r
     """
     cause = CAUSES_BY_CODE.get(code)
     if code in _PERMANENT:
-        return Rejected(
-            f"{text} ({_EXPLANATIONS[code]})" if code in _EXPLANATIONS else text, scope="event", certain=True
-        )
+        if code in _EXPLANATIONS:
+            text = f"{text} ({_EXPLANATIONS[code]})"
+        return Rejected(text, scope="event", certain=True)
 
     if code in _ADVICE:
         return Rejected(f"{text}: {_ADVICE[code]}", scope="destination", certain=True, cause=cause)
@@ -134,14 +134,14 @@ def classify_error(code: int, text: str, *, problem: str | None = None, broker_r
         return Rejected(text, scope="destination", certain=True, cause=cause)
 
     if code in _NOT_WRITTEN:
-        return Unavailable(
-            text, scope="destination" if code in _PARTITION_ERRORS else "broker", certain=True, cause=cause
-        )
+        scope: FailureScope = "destination" if code in _PARTITION_ERRORS else "broker"
+        return Unavailable(text, scope=scope, certain=True, cause=cause)
 
     reason = _PURGED.get(code, text)
     if problem is not None:
-        scope: FailureScope = "destination" if broker_reachable else "broker"
+        scope = "destination" if broker_reachable else "broker"
         return Unknown(f"{reason}: {problem}", scope=scope, certain=True, cause=cause)
 
-    is_outage = code in _OUTAGE or code == KafkaError._PURGE_QUEUE
-    return Unknown(reason, scope="broker" if is_outage else "event", certain=is_outage, cause=cause)
+    if code in _OUTAGE or code == KafkaError._PURGE_QUEUE:
+        return Unknown(reason, scope="broker", certain=True, cause=cause)
+    return Unknown(reason, scope="event", certain=False, cause=cause)

@@ -57,15 +57,22 @@ class GapDetector:
         self._expected[committed.topic, committed.partition] = committed.offset
 
     def check_record(self, client: Consumer, partition_id: TopicAndPartition, offset: int) -> None:
-        """Call this before a record is tracked, so that no commit can pass a gap that was not recorded."""
+        """Report a gap before this record, if there is one.
+
+        Call this before the record is tracked, so that no commit can pass a gap that was not recorded.
+        """
         if offset > self._expected.get(partition_id, offset):
             self._check_start(partition_id, min(offset, _get_cached_start(client, partition_id)))
         self._expected[partition_id] = offset + 1
 
     def get_starts_if_due(self, client: Consumer, partitions: PartitionTracker) -> dict[TopicAndPartition, int]:
-        """Call this before a poll, and pass the result to `check_idle` if the poll returns nothing."""
+        """Return the cached start of each partition, or nothing if no check is due.
+
+        Call this before a poll, and pass the result to `check_idle` if the poll returns nothing.
+        """
         if time.monotonic() < self._idle_check_at:
             return {}
+
         self._idle_check_at = time.monotonic() + IDLE_CHECK_SECONDS
         return {partition_id: _get_cached_start(client, partition_id) for partition_id in partitions.assignment}
 
@@ -105,9 +112,10 @@ class GapDetector:
         return {(start.topic, start.partition): start.offset for start in starts if not start.error}
 
     def _check_start(self, partition_id: TopicAndPartition, start: int) -> None:
-        (topic, number), expected = partition_id, self._expected[partition_id]
+        topic, number = partition_id
+        expected = self._expected[partition_id]
         if start > max(expected, 0):
-            self._check_starts(topic, {number: start}, {number: expected})
+            self._check_starts(topic, starts={number: start}, expected={number: expected})
             self._expected[partition_id] = start
 
     def _check_topic_id(self, topic: str, positions: Mapping[int, int]) -> None:
@@ -117,33 +125,37 @@ class GapDetector:
             return
 
         logs = [log for log in self._gaps.read_positions(topic) if log.startswith(_PREFIX)]
-        if not any(log.startswith(_name_log(topic_id, "")) for log in logs):
+        is_known = any(log.startswith(_name_log(topic_id, "")) for log in logs)
+        if not is_known:
             if logs:
                 self._gaps.report(topic, f"the topic was replaced by a new one with the ID {topic_id}")
-
             self._gaps.advance(topic, {_name_log(topic_id, number): offset for number, offset in positions.items()})
 
         self._checked_ids[topic] = topic_id
 
     def _check_starts(self, topic: str, starts: Mapping[int, int], expected: Mapping[int, int]) -> None:
         suspects = {number: start for number, start in starts.items() if start > max(expected[number], 0)}
-        stored = self._gaps.read_positions(topic) if suspects else {}
+        if not suspects:
+            return
+
+        stored = self._gaps.read_positions(topic)
         topic_id = self._checked_ids.get(topic)
         ranges = []
         positions = {}
         for number, start in sorted(suspects.items()):
             log = _name_log(topic_id or "", number)
             first = max(expected[number], stored.get(log, 0))  # A partition without a position was added later.
+            has_commit = expected[number] >= 0
             # If `check_topic` did not run, a new consumer has no positions. Then only a commit is evidence.
-            if first < start and (topic_id or expected[number] >= 0):
-                remark = "" if expected[number] >= 0 else " (for which the group has no committed offset)"
+            if first < start and (topic_id or has_commit):
+                remark = "" if has_commit else " (for which the group has no committed offset)"
                 ranges.append(f"{first} to {start - 1} of partition {number}{remark}")
                 positions[log] = start
 
         if ranges:
             self._gaps.report(topic, f"Kafka has deleted the offsets {', '.join(ranges)}")
-        if ranges and topic_id:
-            self._gaps.advance(topic, positions)
+            if topic_id:
+                self._gaps.advance(topic, positions)
 
 
 def _name_log(topic_id: str, partition: int | str) -> str:

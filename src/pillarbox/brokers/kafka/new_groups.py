@@ -35,7 +35,9 @@ def commit_end_offsets(create_client: Callable[[Mapping[str, Any]], Consumer], t
         ranges = fetch_offset_ranges(client, topic, timeout)
         if not ranges:
             raise KafkaException(KafkaError(KafkaError.LEADER_NOT_AVAILABLE))
-        if max(fetch_committed(client, topic, ranges, timeout).values()) >= 0:
+
+        committed = fetch_committed(client, topic, ranges, timeout)
+        if max(committed.values()) >= 0:
             return
 
         ends = [TopicPartition(topic, number, offsets.stop) for number, offsets in ranges.items()]
@@ -46,7 +48,9 @@ def commit_end_offsets(create_client: Callable[[Mapping[str, Any]], Consumer], t
             _poll_and_check_join(client)
             if not results:
                 continue
-            if (error := results.pop()) is None:
+
+            error = results.pop()
+            if error is None:
                 return
             if error.code() not in _NOT_A_MEMBER:
                 raise KafkaException(error)
@@ -54,7 +58,6 @@ def commit_end_offsets(create_client: Callable[[Mapping[str, Any]], Consumer], t
             if not has_subscribed:  # The group is reading other topics. Kafka then accepts commits only from members.
                 client.subscribe([topic])
                 has_subscribed = True
-
             client.commit(offsets=ends, asynchronous=True)
 
         raise KafkaException(KafkaError(KafkaError._TIMED_OUT, "the group did not accept the offsets in time"))
@@ -63,7 +66,10 @@ def commit_end_offsets(create_client: Callable[[Mapping[str, Any]], Consumer], t
 def _poll_and_check_join(client: Consumer) -> None:
     """Run the client's callbacks. Raise KafkaException if the group has refused the client."""
     message = client.poll(_POLL_SECONDS)
-    error = None if message is None else message.error()
+    if message is None:
+        return
+
+    error = message.error()
     if error is not None and error.code() in FIXES_BY_JOIN_ERROR:
         raise KafkaException(error)
 
@@ -71,7 +77,12 @@ def _poll_and_check_join(client: Consumer) -> None:
 def fetch_committed(client: Consumer, topic: str, numbers: Iterable[int], timeout: float) -> dict[int, int]:
     """Return the group's offset in each partition, which is negative if there is none. Raise KafkaException."""
     partitions = [TopicPartition(topic, number) for number in numbers]
-    committed = client.committed(partitions, timeout=timeout) if partitions else []
-    if error := next((partition.error for partition in committed if partition.error), None):
-        raise KafkaException(error)
+    if not partitions:
+        return {}
+
+    committed = client.committed(partitions, timeout=timeout)
+    for partition in committed:
+        if partition.error:
+            raise KafkaException(partition.error)
+
     return {partition.partition: partition.offset for partition in committed}

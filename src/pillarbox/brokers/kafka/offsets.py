@@ -69,14 +69,19 @@ class PartitionTracker:
 
     def revoked(self, partition_ids: Iterable[TopicAndPartition]) -> int:
         """Stop tracking revoked partitions. Return the number of their unacknowledged messages."""
-        removed = [self._assigned.pop(partition_id, None) for partition_id in partition_ids]
-        return sum(len(partition.unfinished) for partition in removed if partition is not None)
+        unacknowledged_count = 0
+        for partition_id in partition_ids:
+            partition = self._assigned.pop(partition_id, None)
+            if partition is not None:
+                unacknowledged_count += len(partition.unfinished)
+        return unacknowledged_count
 
     def record_delivery(self, partition_id: TopicAndPartition, offset: int) -> RecordPosition | None:
         """Record that a message is being delivered. Return its position, or None if its partition was revoked."""
         partition = self._assigned.get(partition_id)
         if partition is None:
             return None
+
         if offset < partition.next_offset:  # the offsets restarted, so the topic was recreated
             partition = self._reset(partition_id, partition.topic_id)
         if partition.first_offset < 0:
@@ -90,11 +95,13 @@ class PartitionTracker:
         """Restart and return the partitions whose offsets refer to an earlier topic of the same name."""
         recreated = []
         for partition_id, partition in self._assigned.items():
-            current = topic_ids.get(partition_id[0], partition.topic_id)
+            topic, _ = partition_id
+            current = topic_ids.get(topic, partition.topic_id)
             partition.topic_id = partition.topic_id or current
             if partition.topic_id != current:
                 self._reset(partition_id, current)
                 recreated.append(partition_id)
+
         return recreated
 
     def _reset(self, partition_id: TopicAndPartition, topic_id: str) -> AssignedPartition:
@@ -120,9 +127,11 @@ class PartitionTracker:
         """
         changed: dict[TopicAndPartition, AssignedPartition] = {}
         for position in positions:
-            position.partition.unfinished.pop(position.offset, None)
-            if self._assigned.get(position.partition.partition_id) is position.partition:
-                changed[position.partition.partition_id] = position.partition
+            partition = position.partition
+            partition.unfinished.pop(position.offset, None)
+            if self._assigned.get(partition.partition_id) is partition:
+                changed[partition.partition_id] = partition
+
         return {partition_id: partition.position for partition_id, partition in changed.items()}
 
     @property
@@ -156,6 +165,7 @@ class OffsetCommits:
         """Commit the queued offsets asynchronously, unless a commit is already in flight."""
         if not self._pending or self._in_flight or self._monotonic() < self._retry_at:
             return
+
         self._in_flight, self._pending = self._pending, {}
         try:
             client.commit(offsets=self._with_topic_ids(self._in_flight), asynchronous=True)
@@ -209,7 +219,8 @@ class OffsetCommits:
         """Commit the remaining offsets. If a rebalance prevents that, keep trying for up to ``seconds``."""
         deadline = self._monotonic() + seconds
         while offsets := self._in_flight | self._pending:
-            self._in_flight, self._pending = {}, {}
+            self._in_flight = {}
+            self._pending = {}
             errors = self._commit(client, offsets)
             if self._monotonic() >= deadline or not any(error.code() in REBALANCING for error in errors.values()):
                 self._log_errors(errors)
@@ -231,6 +242,7 @@ class OffsetCommits:
             return dict.fromkeys(offsets, error.args[0])
         except RuntimeError as error:  # the client has been closed
             return dict.fromkeys(offsets, KafkaError(KafkaError._DESTROY, str(error)))
+
         return {(result.topic, result.partition): result.error for result in results or () if result.error is not None}
 
     def _with_topic_ids(self, offsets: Mapping[TopicAndPartition, int]) -> list[TopicPartition]:
@@ -250,6 +262,7 @@ class OffsetCommits:
             # Do not retry for a deleted topic, because the offset could be applied to a new topic of the same name.
             if error.code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
                 self._pending.setdefault(partition_id, offset)
+
         if self._monotonic() >= self._retry_at:
             _log.warning("consumer %s: offsets were not committed and will be retried: %s", self._consumer, error.str())
         self._retry_at = self._monotonic() + COMMIT_RETRY_SECONDS
@@ -263,4 +276,6 @@ def is_pillarbox_commit(committed: TopicPartition) -> bool:
 def read_topic_id(committed: TopicPartition) -> str:
     """Return the topic ID that was stored with an offset. Empty if there is none, as after a manual reset."""
     metadata = committed.metadata or ""
-    return metadata.removeprefix(_TOPIC_ID_PREFIX) if metadata.startswith(_TOPIC_ID_PREFIX) else ""
+    if not metadata.startswith(_TOPIC_ID_PREFIX):
+        return ""
+    return metadata.removeprefix(_TOPIC_ID_PREFIX)

@@ -30,9 +30,14 @@ def require_read_access(clients: KafkaClients, group: str, topics: Sequence[str]
     by_topic = admin.describe_topics(TopicCollection(sorted({*topics})), **options)
     requests = {f"the topic {name!r}": request for name, request in by_topic.items()}
     requests[f"the group {group!r}"] = admin.describe_consumer_groups([group], **options)[group]
+
     finished = wait(requests.values(), timeout).done
     for resource, request in requests.items():
-        if request in finished and (reason := _find_denial(request.exception() or request.result())):
+        if request not in finished:
+            continue
+
+        reason = _find_denial(request.exception() or request.result())
+        if reason:
             raise AccessDeniedError(
                 f"Kafka at {clients.url.redacted} refused access to {resource}: {reason}.", fix=DENIED_FIX
             )
@@ -42,6 +47,9 @@ def _find_denial(response: Any) -> str:
     if isinstance(response, BaseException):
         is_denied = isinstance(response, KafkaException) and response.args[0].code() in DENIED
         return response.args[0].str() if is_denied else ""
+
     # The request itself needs DESCRIBE. A list without it comes from a server that does not report permissions.
     allowed = response.authorized_operations or ()
-    return "READ is not allowed" if AclOperation.DESCRIBE in allowed and AclOperation.READ not in allowed else ""
+    if AclOperation.DESCRIBE in allowed and AclOperation.READ not in allowed:
+        return "READ is not allowed"
+    return ""

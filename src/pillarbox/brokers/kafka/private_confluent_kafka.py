@@ -23,6 +23,14 @@ def repair_headers(message: Message) -> Headers:
         cached = cast("Headers", operator.call(message.headers) or [])
     except (SystemError, UnicodeDecodeError):  # this version of the client caches nothing
         return []
-    repaired = [pair if len(gc.get_referents(pair)) == 2 else ("\ufffd", pair[1]) for pair in cached]
+
+    repaired: Headers = []
+    for pair in cached:  # Do not unpack the pair, because that would read its name.
+        has_name = len(gc.get_referents(pair)) == 2
+        if has_name:
+            repaired.append(pair)
+        else:
+            repaired.append(("\ufffd", pair[1]))
+
     message.set_headers(repaired)
     return repaired

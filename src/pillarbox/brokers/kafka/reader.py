@@ -38,14 +38,16 @@ def readable_headers(message: Message) -> Headers:
         headers: Any = operator.call(message.headers) or []
     except (SystemError, UnicodeDecodeError):
         headers = repair_headers(message)
+
     return _unpack_debezium_headers(headers) if headers and headers[-1][0] == PACKED else headers
 
 
 def _unpack_debezium_headers(headers: Headers) -> Headers:
     """Convert the headers from Debezium's outbox router to the headers that a relay would have sent."""
     *plain, (_, packed) = headers  # the last header contains the application's own headers as JSON
+    with_values = [(name, value) for name, value in plain if value is not None]
     try:
-        return [*(header for header in plain if header[1] is not None), *unpack_headers(packed or "{}").items()]
+        return [*with_values, *unpack_headers(packed or "{}").items()]
     except ValueError:  # the consumer will fail to decode the event and make it a dead letter
         return headers
 
@@ -75,10 +77,12 @@ READER_SETTINGS: Final = {"enable.partition.eof": True, "fetch.wait.max.ms": 20}
 
 def fetch_offset_ranges(consumer: Consumer, topic: str, timeout: float) -> dict[int, range]:
     """Return the offsets that each partition currently contains, from the oldest to the newest."""
-    return {
-        number: range(*consumer.get_watermark_offsets(TopicPartition(topic, number), timeout=timeout))
-        for number in consumer.list_topics(topic, timeout=timeout).topics[topic].partitions
-    }
+    metadata = consumer.list_topics(topic, timeout=timeout).topics[topic]
+    ranges = {}
+    for number in metadata.partitions:
+        start, end = consumer.get_watermark_offsets(TopicPartition(topic, number), timeout=timeout)
+        ranges[number] = range(start, end)
+    return ranges
 
 
 def read_ranges(
@@ -91,10 +95,13 @@ def read_ranges(
     """
     remaining = {number: offset_range for number, offset_range in offsets.items() if offset_range}
     consumer.assign([TopicPartition(topic, number, offset_range.start) for number, offset_range in remaining.items()])
+
     deadline = time.monotonic() + timeout
     while remaining:
         assigned = set(remaining)
-        if batch := [*_filter_and_update_remaining(consumer.consume(_BATCH_SIZE, timeout=0.05), remaining)]:
+        messages = consumer.consume(_BATCH_SIZE, timeout=0.05)
+        batch = list(_filter_and_update_remaining(messages, remaining))
+        if batch:
             yield batch
             deadline = time.monotonic() + timeout
         elif remaining and time.monotonic() > deadline:
@@ -116,6 +123,7 @@ def _filter_and_update_remaining(messages: Sequence[Message], remaining: dict[in
             raise KafkaException(error)
         if partition not in remaining:
             continue
+
         if error is None and offset in remaining[partition]:
             yield message
         if error is not None or offset >= remaining[partition][-1]:  # the only error left is "end of partition"
@@ -163,14 +171,19 @@ class KafkaTopicReader(KafkaReader):
         with self._connected() as consumer:
             require_topics(self._clients, [topic], self._timeout)
             offsets = fetch_offset_ranges(consumer, topic, self._timeout)
-            if since is not None:
-                timestamps = [TopicPartition(topic, number, int(since.timestamp() * 1_000)) for number in offsets]
-                for result in consumer.offsets_for_times(timestamps, timeout=self._timeout):
-                    if result.error is not None:
-                        raise KafkaException(result.error)
+            if since is None:
+                return offsets
 
-                    end = offsets[result.partition].stop  # a negative result.offset means that all records are older
-                    offsets[result.partition] = range(result.offset if result.offset >= 0 else end, end)
+            timestamps = [TopicPartition(topic, number, int(since.timestamp() * 1_000)) for number in offsets]
+            for result in consumer.offsets_for_times(timestamps, timeout=self._timeout):
+                if result.error is not None:
+                    raise KafkaException(result.error)
+
+                end = offsets[result.partition].stop
+                start = result.offset
+                if start < 0:  # all records are older
+                    start = end
+                offsets[result.partition] = range(start, end)
 
             return offsets
 
@@ -190,4 +203,6 @@ class KafkaTopicReader(KafkaReader):
 def _to_stored_record(message: Message) -> StoredRecord:
     partition = cast("int", message.partition())
     offset = cast("int", message.offset())
-    return StoredRecord(read_event_id(text_headers(message)), partition, offset, message.timestamp()[1] / 1_000)
+    event_id = read_event_id(text_headers(message))
+    _, timestamp_ms = message.timestamp()
+    return StoredRecord(event_id, partition, offset, timestamp_ms / 1_000)

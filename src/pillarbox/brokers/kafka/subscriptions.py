@@ -40,17 +40,19 @@ def read_subscriptions(
     config: Mapping[str, Any] | None = None,
 ) -> SubscriptionReport:
     """Implement the ``subscriptions`` component of `pillarbox.brokers.BrokerAdapter`."""
-    with closing(_GroupReader(parse_consumer_url(url, config or {}, timeout=timeout), timeout)) as reader:
+    parsed_url = parse_consumer_url(url, config or {}, timeout=timeout)
+    with closing(_GroupReader(parsed_url, timeout)) as reader:
         return reader.read({destination.name for destination in destinations}, set(consumers))
 
 
 def _list_hosts(members: Sequence[Any], sources: set[str]) -> list[str]:
     """Return the address of each member, except those that read only unrelated topics under the same group name."""
-    return sorted(
-        member.host.lstrip("/")
-        for member in members
-        if not (assigned := member.assignment.topic_partitions) or any(item.topic in sources for item in assigned)
-    )
+    hosts = []
+    for member in members:
+        assigned = member.assignment.topic_partitions
+        if not assigned or any(partition.topic in sources for partition in assigned):
+            hosts.append(member.host.lstrip("/"))
+    return sorted(hosts)
 
 
 class _GroupReader(KafkaReader):
@@ -68,6 +70,7 @@ class _GroupReader(KafkaReader):
             topics = self._clients.admin().list_topics(timeout=self._remaining).topics
             wanted = (destinations | {source for _, source in known}) & topics.keys()
             partitions = {topic: [*topics[topic].partitions] for topic in sorted(wanted)}
+
             groups = self._list_groups()
             own = sorted({group for group, topic in known if topic in wanted})
             names = [*own, *sorted(groups.difference(own))] if wanted else []
@@ -81,17 +84,28 @@ class _GroupReader(KafkaReader):
 
         searched = [] if self._problem else sorted(destinations & wanted)
         self._read_first_records([unread for _, unread in subscribed])
-        subscriptions = [
-            self._add_lag(subscription._replace(destinations=[*{subscription.source} & destinations]), unread)
-            for subscription, unread in subscribed
-        ]
+
+        subscriptions = []
+        for subscription, unread in subscribed:
+            matching = list({subscription.source} & destinations)
+            subscriptions.append(self._add_lag(subscription._replace(destinations=matching), unread))
         return SubscriptionReport(subscriptions, searched, self._problem)
 
     def _add_lag(self, subscription: Subscription, unread: _Unread) -> Subscription:
-        """Transaction markers and aborted records have offsets, but a consumer never gets or commits them."""
-        waiting = sum(max(0, end - self._ends.get(position, position[2])) for position, end in unread.items())
-        ages = [age for position in unread if (age := self._ages.get(position)) is not None]
-        return subscription._replace(waiting=waiting, oldest_age=max(ages, default=None if waiting else 0.0))
+        """Return the subscription with the number of its waiting records and the age of the oldest."""
+        waiting = 0
+        ages = []
+        for position, end in unread.items():
+            _topic, _number, offset = position
+            # Skip transaction markers and aborted records. They have offsets, but a consumer never commits them.
+            waiting += max(0, end - self._ends.get(position, offset))
+
+            age = self._ages.get(position)
+            if age is not None:
+                ages.append(age)
+
+        default_age = None if waiting else 0.0
+        return subscription._replace(waiting=waiting, oldest_age=max(ages, default=default_age))
 
     @property
     def _remaining(self) -> float:
@@ -130,6 +144,7 @@ class _GroupReader(KafkaReader):
         # The end offsets are read after the committed offsets, so that the lag is never negative.
         starts = self._list_offsets(partitions, OffsetSpec.earliest())  # type: ignore[no-untyped-call]
         ends = self._list_offsets(partitions, OffsetSpec.latest())  # type: ignore[no-untyped-call]
+
         for group in groups:
             if error := errors[group]:
                 self._problem = f"the consumer group {group!r} cannot be read: {error.args[0].str()}"
@@ -140,7 +155,9 @@ class _GroupReader(KafkaReader):
             assigned = {item.topic for member in members for item in member.assignment.topic_partitions}
             offsets = commits[group].result().topic_partitions
             committed = {(item.topic, item.partition): item.offset for item in offsets if item.offset >= 0}
-            topics = assigned | {topic for name, topic in known if name == group and not assigned}
+
+            known_topics = {topic for name, topic in known if name == group}
+            topics = set(assigned or known_topics)
             # A group keeps its offsets for days after it has unsubscribed from a topic. Its assignment shows that.
             if not assigned or description.state != ConsumerGroupState.STABLE:
                 topics |= {topic for topic, _ in committed}
@@ -152,12 +169,14 @@ class _GroupReader(KafkaReader):
                     start = starts[topic, number]
                     end = ends[topic, number]
                     # Without a committed offset, Pillarbox starts at the beginning. Other clients may start at the end.
-                    position = committed.get((topic, number), start if is_pillarbox or (group, topic) in known else end)
-                    unread[number] = range(max(start, position), end)
+                    default = start if is_pillarbox or topic in known_topics else end
+                    position = max(start, committed.get((topic, number), default))
+                    if position < end:
+                        unread[number] = range(position, end)
 
-                longest = sorted(filter(unread.get, unread), key=lambda number: -len(unread[number]))
+                longest = sorted(unread, key=lambda number: -len(unread[number]))
                 firsts = {(topic, number, unread[number].start): unread[number].stop for number in longest}
-                hosts = _list_hosts(members, {topic, *(source for name, source in known if name == group)})
+                hosts = _list_hosts(members, {topic, *known_topics})
                 yield Subscription(group, topic, len(hosts), 0, hosts=hosts), firsts
 
     def _list_offsets(self, partitions: Mapping[str, list[int]], spec: Any) -> dict[tuple[str, int], int]:
@@ -167,37 +186,49 @@ class _GroupReader(KafkaReader):
 
     def _choose_positions(self, subscriptions: Sequence[_Unread]) -> set[_Position]:
         """Return the next positions to read, for each subscription in which no waiting record was found yet."""
-        return {
-            position
-            for unread in subscriptions
-            if self._ages.keys().isdisjoint(unread)
-            for position in [position for position in unread if position not in self._ends][:_MAX_PARTITIONS_READ]
-        }
+        positions: set[_Position] = set()
+        for unread in subscriptions:
+            if self._ages.keys().isdisjoint(unread):
+                untried = [position for position in unread if position not in self._ends]
+                positions.update(untried[:_MAX_PARTITIONS_READ])
+        return positions
 
     def _read_first_records(self, subscriptions: Sequence[_Unread]) -> None:
         """Fill `_ages` and `_ends`."""
-        positions = set[_Position]()
+        positions = self._choose_positions(subscriptions)
         try:
-            while positions := positions or self._choose_positions(subscriptions):
+            while positions:
                 # Starting to fetch takes most of the time, so fetch from all partitions at once.
-                batch = {position[:2]: position for position in positions}
+                batch = {(topic, number): (topic, number, offset) for topic, number, offset in positions}
                 positions = positions - set(batch.values())
-                with self._connected() as consumer:
-                    consumer.assign([TopicPartition(*position) for position in batch.values()])
-                    while batch:
-                        message = consumer.poll(min(0.1, self._remaining))
-                        error = None if message is None else message.error()
-                        if message is None or (error and error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED):
-                            continue  # the partitions are assigned manually, so the group does not matter
-                        if error and error.code() != KafkaError._PARTITION_EOF:
-                            raise KafkaException(error)
-
-                        if position := batch.pop((message.topic() or "", message.partition() or 0), None):
-                            consumer.incremental_unassign([TopicPartition(*position)])
-                            if error:
-                                self._ends[position] = message.offset() or 0
-                            else:
-                                seconds = message.timestamp()[1] / 1_000
-                                self._ages[position] = max(0.0, time.time() - seconds) if seconds > 0 else None
+                self._read_positions(batch)
+                if not positions:
+                    positions = self._choose_positions(subscriptions)
         except BrokerError as failure:
             self._problem = f"the age of the waiting messages cannot be read: {failure.message}"
+
+    def _read_positions(self, batch: dict[tuple[str, int], _Position]) -> None:
+        """Read the first record from one position in each partition. This empties ``batch``."""
+        with self._connected() as consumer:
+            consumer.assign([TopicPartition(*position) for position in batch.values()])
+            while batch:
+                message = consumer.poll(min(0.1, self._remaining))
+                if message is None:
+                    continue
+
+                error = message.error()
+                if error and error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED:
+                    continue  # the partitions are assigned manually, so the group does not matter
+                if error and error.code() != KafkaError._PARTITION_EOF:
+                    raise KafkaException(error)
+
+                position = batch.pop((message.topic() or "", message.partition() or 0), None)
+                if position is None:
+                    continue
+
+                consumer.incremental_unassign([TopicPartition(*position)])
+                if error:
+                    self._ends[position] = message.offset() or 0
+                else:
+                    seconds = message.timestamp()[1] / 1_000
+                    self._ages[position] = max(0.0, time.time() - seconds) if seconds > 0 else None

@@ -61,8 +61,11 @@ class TopicReplication(NamedTuple):
         """The minimum number of replicas that store an acknowledged event, or None if that is unknown."""
         if self.replication_factor <= 1:
             return self.replication_factor
+        if self.min_in_sync is None:
+            return None
+
         # Brokers cap min.insync.replicas at the number of replicas (KIP-966).
-        return None if self.min_in_sync is None else min(self.min_in_sync, self.replication_factor)
+        return min(self.min_in_sync, self.replication_factor)
 
     def warning(self) -> str | None:
         """Return a warning if a single replica can acknowledge a message or if that is unknown, or else None."""
@@ -136,7 +139,6 @@ class ReplicationLogger:
             self._pending.append((name, metadata))
             if self._busy:
                 return
-
             self._busy = True
 
         create_thread(target=self._run, name="pillarbox-kafka-replication", daemon=True).start()
@@ -174,13 +176,14 @@ def _read_min_in_sync(future: Future[Any], seconds: float) -> int | None:
 
 
 def build_replication(name: str, metadata: TopicMetadata, min_in_sync: int | None) -> TopicReplication:
-    partitions = metadata.partitions
-    return TopicReplication(
-        name,
-        {number: tuple(partition.replicas) for number, partition in partitions.items()},
-        {number: tuple(partition.isrs) if partition.leader >= 0 else () for number, partition in partitions.items()},
-        min_in_sync,
-    )
+    replicas = {}
+    in_sync = {}
+    for number, partition in metadata.partitions.items():
+        has_leader = partition.leader >= 0
+        replicas[number] = tuple(partition.replicas)
+        in_sync[number] = tuple(partition.isrs) if has_leader else ()
+
+    return TopicReplication(topic=name, replicas=replicas, in_sync=in_sync, min_in_sync=min_in_sync)
 
 
 # Topic state for the publisher
@@ -224,12 +227,13 @@ class TopicCache:
         cluster = self._client.producer().list_topics(name, timeout=timeout)
         self._client.cluster_id = cluster.cluster_id or self._client.cluster_id
         metadata = cluster.topics[name]
+
         code = metadata.error.code() if metadata.error is not None else KafkaError.NO_ERROR
         if code in _REJECTIONS:
             self.forget(name)
             text, scope = _REJECTIONS[code]
             rejection = Rejected(text.format(name=name), scope=scope, certain=True, cause=CAUSES_BY_CODE.get(code))
-            return TopicState(rejection, None, True)
+            return TopicState(rejection=rejection, problem=None, unwritable=True)
 
         if metadata.partitions:
             self._found_at[name] = time.monotonic()
@@ -263,7 +267,7 @@ class TopicCache:
     def _state_from_metadata(self, name: str, metadata: TopicMetadata) -> TopicState:
         partitions = metadata.partitions
         if not partitions:
-            return TopicState(None, f"topic {name!r} has no partitions yet", True)
+            return TopicState(rejection=None, problem=f"topic {name!r} has no partitions yet", unwritable=True)
 
         leaderless = sum(partition.leader < 0 for partition in partitions.values())
         under_replicated = 0
@@ -277,13 +281,14 @@ class TopicCache:
             )
 
         if not leaderless and not under_replicated:
-            return TopicState(None, None, False)
+            return TopicState(rejection=None, problem=None, unwritable=False)
 
         text = (
             f"{leaderless} of {len(partitions)} partitions of {name!r} have no leader,"
             f" and {under_replicated} have too few replicas in sync"
         )
-        return TopicState(None, text, leaderless + under_replicated == len(partitions), cause="too-few-replicas")
+        unwritable = leaderless + under_replicated == len(partitions)
+        return TopicState(rejection=None, problem=text, unwritable=unwritable, cause="too-few-replicas")
 
     def _get_or_fetch_min_in_sync(self, name: str) -> int:
         if name not in self._min_in_sync:
@@ -340,25 +345,29 @@ class TopicIdMonitor:
     def poll(self) -> None:
         """Update ``ids`` if a check has finished, and start the next check if it is due. Does not block."""
         if self._futures and all(future.done() for future in self._futures.values()):
-            errors = [future.exception() for future in self._futures.values()]
-            self.failure = next((str(error) for error in errors if error is not None), "")
-            self.missing = any(
-                isinstance(error, KafkaException) and error.args[0].code() in NO_SUCH_TOPIC for error in errors
-            )
-            for name, future in self._futures.items():
-                if future.exception() is None:  # otherwise the topic is missing or the cluster is unavailable
-                    topic_id = str(future.result().topic_id)
-                    if topic_id == _NO_TOPIC_ID and name not in self.ids:
-                        _log.warning(
-                            "the broker reports no ID for topic %r, so a consumer cannot detect that the topic was"
-                            " recreated. Stop the consumers before you delete it, or use Kafka 2.8 or later",
-                            name,
-                        )
-
-                    self.ids[name] = topic_id
-
+            self._record_results()
             self._futures = {}
 
         if not self._futures and self._monotonic() >= self._next_check_at:
             self._next_check_at = self._monotonic() + TOPIC_ID_CHECK_SECONDS
             self._futures = self._admin().describe_topics(TopicCollection(self._names), request_timeout=10)
+
+    def _record_results(self) -> None:
+        errors = [future.exception() for future in self._futures.values()]
+        self.failure = next((str(error) for error in errors if error is not None), "")
+        self.missing = any(
+            isinstance(error, KafkaException) and error.args[0].code() in NO_SUCH_TOPIC for error in errors
+        )
+
+        for name, future in self._futures.items():
+            if future.exception() is not None:  # the topic is missing or the cluster is unavailable
+                continue
+
+            topic_id = str(future.result().topic_id)
+            if topic_id == _NO_TOPIC_ID and name not in self.ids:
+                _log.warning(
+                    "the broker reports no ID for topic %r, so a consumer cannot detect that the topic was"
+                    " recreated. Stop the consumers before you delete it, or use Kafka 2.8 or later",
+                    name,
+                )
+            self.ids[name] = topic_id

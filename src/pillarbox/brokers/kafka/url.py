@@ -65,7 +65,10 @@ class KafkaUrl(NamedTuple):
     def fingerprint(self) -> Fingerprint:
         """A value that changes when a certificate or the password is rotated. Clients must then be recreated."""
         files = [str(value) for name, value in self.settings.items() if name.endswith(".location")]
-        return (*fingerprint_files(files), *(self.password.fingerprint if self.password else ()))
+        fingerprint = fingerprint_files(files)
+        if self.password is None:
+            return fingerprint
+        return (*fingerprint, *self.password.fingerprint)
 
     @property
     def batch_size(self) -> int:
@@ -138,13 +141,15 @@ def parse_kafka_url(url: str, *, timeout: float, config: Mapping[str, Any] = _NO
             "sasl.password": password.current() or "",
         }
 
-    password_file = password if PASSWORD_FILE in parts.options else None
     settings = {**defaults, **options, **config}
     _refuse_unused_tls_options(settings, parts.redacted)
-    if callable(get_token := settings.get("oauth_cb")):
+
+    get_token = settings.get("oauth_cb")
+    if callable(get_token):
         settings["oauth_cb"] = partial(_request_token, get_token)
 
-    return KafkaUrl(settings, parts.redacted, source, password_file)
+    password_file = password if PASSWORD_FILE in parts.options else None
+    return KafkaUrl(settings, parts.redacted, cloudevents=source, password=password_file)
 
 
 def _request_token(get_token: Callable[[str], object], oauth_config: str) -> object:
