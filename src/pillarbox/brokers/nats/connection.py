@@ -47,6 +47,7 @@ class Connection(PatchedClient):
         The index wraps around. ``name`` appears in the server's monitoring.
         """
         url = self.url
+        host, _port = url.hosts[server_index % len(url.hosts)]
         try:
             async with asyncio.timeout(seconds):
                 await self.connect(
@@ -62,7 +63,7 @@ class Connection(PatchedClient):
                     password=url.password,
                     token=url.token,
                     tls=url.tls,
-                    tls_hostname=url.hosts[server_index % len(url.hosts)][0] if url.tls else None,
+                    tls_hostname=host if url.tls else None,
                 )
         except nats.errors.NoServersError:
             self.abort()

@@ -69,6 +69,7 @@ def _classify_error(error: Mapping[str, Any], subject: str) -> Outcome:
     code = int(error.get("code") or 0)
     error_code = int(error.get("err_code") or 0)
     reason = f"{error.get('description') or 'refused'} ({error_code or code})"
+
     if error_code in _TOO_LARGE:
         return Rejected(f"too large: {reason}", scope="event", certain=True)
     if error_code == _WRONG_STREAM:

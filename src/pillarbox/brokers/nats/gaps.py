@@ -40,24 +40,33 @@ class Progress(NamedTuple):
 
 
 async def read_progress(api: JetStreamApi, durable: Durable) -> Progress | None:
-    """Return None if the stream or durable is missing, or if the stream deletes messages when they are acknowledged."""
+    """Fetch the positions of a durable and its stream.
+
+    Return None if the stream or durable is missing, or if the stream deletes messages when they are acknowledged.
+    """
     before = await api.stream_info(durable.stream)
     info = await api.consumer_info(durable.stream, durable.name)
     # This request comes last, so that it shows every deletion that has moved the durable.
     stream = await api.stream_info(durable.stream)
-    if not (before and stream and info and info.ack_floor and info.delivered) or before.created != stream.created:
+    if not (before and stream and info and info.ack_floor and info.delivered):
+        return None
+    if before.created != stream.created:
         return None
     if stream.config.retention != RetentionPolicy.LIMITS:
         return None
 
     if info.num_ack_pending:
         finished = info.ack_floor.stream_seq
+    elif info.num_pending:
+        finished = info.delivered.stream_seq
     else:
-        finished = info.delivered.stream_seq if info.num_pending else before.state.last_seq
+        finished = before.state.last_seq
 
     may_be_new = stream.created is None or stream.created <= info.created
     identity = sha256(f"{durable.stream} {stream.created}".encode()).hexdigest()[:32]
-    return Progress(_PREFIX + identity, stream.state.first_seq, finished + 1, may_be_new)
+    return Progress(
+        log=_PREFIX + identity, first_stored=stream.state.first_seq, first_needed=finished + 1, may_be_new=may_be_new
+    )
 
 
 class GapDetector:
@@ -72,12 +81,14 @@ class GapDetector:
         self._gaps = gaps
         self._source = source
         self._log = ""
-        self._position = self._stored_position = 0
+        self._position = 0
+        self._stored_position = 0
         self._last_delivered = 0
         self._acknowledged = set[int]()  # by this process, after the position
 
     def record_delivery(self, sequence: int) -> None:
-        self.has_jumped |= sequence > max(self._last_delivered + 1, self._position)
+        if sequence > max(self._last_delivered + 1, self._position):
+            self.has_jumped = True
         self._last_delivered = sequence
 
     def record_acknowledgment(self, sequence: int) -> None:
@@ -95,23 +106,27 @@ class GapDetector:
         if self._find_first_unknown(unacknowledged) < progress.first_stored:  # Another process may have handled it.
             self._position = max(self._position, self._gaps.read_positions(self._source).get(self._log, 0))
 
-        if (first := self._find_first_unknown(unacknowledged)) < progress.first_stored:
+        first = self._find_first_unknown(unacknowledged)
+        if first < progress.first_stored:
             self._gaps.report(self._source, f"NATS has deleted the messages {first} to {progress.first_stored - 1}")
             self._position = progress.first_stored
 
         # If this process crashes, nobody else gets its deleted messages. The position must stay before them.
-        self._position = max(self._find_first_unknown(()), min([progress.first_needed, *unacknowledged]))
+        first_needed = min([progress.first_needed, *unacknowledged])
+        self._position = max(self._find_first_unknown(()), first_needed)
         self._acknowledged = {sequence for sequence in self._acknowledged if sequence >= self._position}
         self._store_position()
 
     def _store_position(self) -> None:
-        """A failure can wait until the next check, because an old position hides no gap."""
-        if self._position > self._stored_position:
-            try:
-                self._gaps.advance(self._source, {self._log: self._position})
-                self._stored_position = self._position
-            except DatabaseError as error:
-                _log.info("consumer %s could not store its position yet: %s", self._gaps.consumer, error.message)
+        """Store the position if it has advanced."""
+        if self._position <= self._stored_position:
+            return
+
+        try:
+            self._gaps.advance(self._source, {self._log: self._position})
+            self._stored_position = self._position
+        except DatabaseError as error:  # This can wait until the next check, because an old position hides no gap.
+            _log.info("consumer %s could not store its position yet: %s", self._gaps.consumer, error.message)
 
     def _find_first_unknown(self, unacknowledged: Collection[int]) -> int:
         sequence = self._position
@@ -124,11 +139,16 @@ class GapDetector:
         if progress.log not in stored:
             earlier = max((position for log, position in stored.items() if log.startswith(_PREFIX)), default=0)
             is_same_stream = not progress.may_be_new and 0 < earlier <= progress.first_needed
-            if earlier and not is_same_stream:
-                self._gaps.report(self._source, "the stream was replaced by a new one")
+            if is_same_stream:
+                stored[progress.log] = earlier
+            else:
+                if earlier:
+                    self._gaps.report(self._source, "the stream was replaced by a new one")
+                stored[progress.log] = max(progress.first_stored, progress.first_needed)
 
-            stored[progress.log] = earlier if is_same_stream else max(progress.first_stored, progress.first_needed)
             self._gaps.advance(self._source, {progress.log: stored[progress.log]})
 
-        self._log, self._acknowledged = progress.log, set()
-        self._position = self._stored_position = stored[progress.log]
+        self._log = progress.log
+        self._acknowledged = set()
+        self._position = stored[progress.log]
+        self._stored_position = stored[progress.log]

@@ -49,6 +49,7 @@ def unescape_headers(headers: Mapping[str, str] | None) -> dict[str, str]:
     kept = {name: value for name, value in (headers or {}).items() if not name.lower().startswith(_SERVER_PREFIX)}
     if kept.pop(ESCAPED, None) is not None:
         kept = {unquote(name, errors=_LOSSLESS): unquote(value, errors=_LOSSLESS) for name, value in kept.items()}
+
     if "".join([*kept, *kept.values()]).isascii():  # the usual case, without function calls for each header
         return kept
     return {_handle_invalid_utf8(name): _handle_invalid_utf8(value, name) for name, value in kept.items()}
@@ -56,12 +57,17 @@ def unescape_headers(headers: Mapping[str, str] | None) -> dict[str, str]:
 
 def parse_header_block(block: bytes) -> dict[str, str]:
     """Parse a raw header block, which has a version line followed by ``Name: value`` lines. The last value wins."""
-    return {
-        name: value.strip(whitespace)
-        for line in block.decode("utf-8", _LOSSLESS).split("\r\n")[1:]
-        for padded_name, colon, value in [line.partition(":")]
-        if colon and (name := padded_name.strip(whitespace))
-    }
+    headers = {}
+    for line in block.decode("utf-8", _LOSSLESS).split("\r\n")[1:]:
+        name, colon, value = line.partition(":")
+        if not colon:
+            continue
+
+        name = name.strip(whitespace)
+        if name:
+            headers[name] = value.strip(whitespace)
+
+    return headers
 
 
 def encoded_size(headers: Mapping[str, str]) -> int:
@@ -93,7 +99,9 @@ def _escaped_value(value: str) -> str:
     escaped = quote(value, safe=_ALLOWED_IN_VALUE, errors=_LOSSLESS)
     if escaped.startswith(" "):
         escaped = f"%20{escaped[1:]}"
-    return f"{escaped[:-1]}%20" if escaped.endswith(" ") else escaped
+    if escaped.endswith(" "):
+        escaped = f"{escaped[:-1]}%20"
+    return escaped
 
 
 MSG_ID: Final = "Nats-Msg-Id"

@@ -16,9 +16,13 @@ def inspect_streams(url: str, destinations: Destinations, *, timeout: float) -> 
     """Return the streams that store these destinations, each with the ways in which it can lose messages."""
     subjects = {subject for destination in destinations for subject in (destination.name, f"{destination.name}.>")}
     with closing(BlockingApi(url, name="doctor", timeout=timeout)) as api:
-        streams = {stream for subject in subjects for stream in api.call(JetStreamApi.stream_names, subject)}
+        streams: set[str] = set()
+        for subject in subjects:
+            streams.update(api.call(JetStreamApi.stream_names, subject))
+
         infos = {stream: api.call(JetStreamApi.stream_info, stream) for stream in sorted(streams)}
-    return {stream: [*_find_risks(info.config)] for stream, info in infos.items() if info}
+
+    return {stream: list(_find_risks(info.config)) for stream, info in infos.items() if info}
 
 
 def _find_risks(config: StreamConfig) -> Iterator[str]:

@@ -37,7 +37,8 @@ class JetStreamApi:
 
         async def request() -> Any:
             body = json.dumps({"subject": subject}).encode()
-            response = json.loads((await self._connection.request("$JS.API.STREAM.NAMES", body, self._timeout)).data)
+            reply = await self._connection.request("$JS.API.STREAM.NAMES", body, self._timeout)
+            response = json.loads(reply.data)
             if "error" in response:
                 raise APIError(**response["error"])
             return response["streams"]
@@ -90,7 +91,6 @@ class JetStreamApi:
         except (*CLIENT_ERRORS, ValueError, TypeError) as error:  # The last two: nats-py cannot parse the response.
             if len(violations) > violation_count:
                 raise AccessDeniedError(f"{server}: {violations[-1]}.") from error
-
             raise BrokerUnavailableError(f"{server} did not {action}: {describe_error(error)}.") from error
 
 
@@ -114,7 +114,6 @@ class BlockingApi:
             if self._connection is None:
                 seconds = self._timeout / (2 * len(self.url.hosts))
                 self._connection = await connect(self.url, f"pillarbox {self._name}", first=0, seconds=seconds)
-
             return await function(JetStreamApi(self._connection, self._timeout / 2), *arguments)
 
         try:
@@ -124,4 +123,5 @@ class BlockingApi:
 
     def close(self) -> None:
         connection, self._connection = self._connection, None
-        self._loop.stop(connection.shut_down() if connection is not None else None)
+        shutdown = None if connection is None else connection.shut_down()
+        self._loop.stop(shutdown)

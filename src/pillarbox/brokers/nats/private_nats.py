@@ -43,9 +43,13 @@ class PatchedClient(Client):
         Guarantee: a relay that is connected to the wrong broker is detected.
         """
         info = self._server_info
-        name = ("" if info.get("cluster_dynamic") else info.get("cluster")) or info.get("server_name", "")
+        cluster_name = "" if info.get("cluster_dynamic") else info.get("cluster")
+        name = cluster_name or info.get("server_name", "")
+
         # An unnamed server reports its server ID as its name, and that ID changes with every restart.
-        return "" if name == info.get("server_id") else name, info.get("version", "")
+        if name == info.get("server_id"):
+            name = ""
+        return name, info.get("version", "")
 
     def abort(self) -> None:
         """Close the socket immediately. Guarantee: buffered messages are not sent after those of a new connection."""
@@ -55,18 +59,27 @@ class PatchedClient(Client):
             writer.transport.abort()
 
     async def _process_headers(self, headers: bytes | None) -> dict[str, str] | None:
-        """Guarantee: distinct event IDs stay distinct. nats-py's parser replaces invalid UTF-8."""
+        """Parse headers. Guarantee: distinct event IDs stay distinct. nats-py's parser replaces invalid UTF-8."""
         if not headers:
             return None
+
         parsed = parse_header_block(bytes(headers))
-        _, _, status = headers.partition(b"\r\n")[0].decode("utf-8", "replace").partition(" ")
+        version_line = headers.partition(b"\r\n")[0].decode("utf-8", "replace")
+        _, _, status = version_line.partition(" ")
         code, _, description = status.strip().partition(" ")
-        if code.isdigit():
-            return {"Status": code, **({"Description": description} if description else {}), **parsed}
-        return parsed
+        if not code.isdigit():
+            return parsed
+
+        status_headers = {"Status": code}
+        if description:
+            status_headers["Description"] = description
+        return status_headers | parsed
 
     async def _close(self, status: int, do_cbs: bool = True) -> None:
-        """Guarantee: a lost connection is replaced. nats-py skips its callbacks if it cannot send its buffered data."""
+        """Set ``ended``, and close the connection.
+
+        Guarantee: a lost connection is replaced. nats-py skips its callbacks if it cannot send its buffered data.
+        """
         self.ended.set()
         try:
             await super()._close(status, do_cbs)

@@ -29,6 +29,7 @@ from pillarbox.brokers.ordering import STOP_SENDING_FRACTION, QueuedBatch, Queue
 from pillarbox.brokers.publishing import (
     BrokerIdentity,
     Confirmed,
+    FailureScope,
     InFlightBatch,
     Outcome,
     PublisherCapabilities,
@@ -109,15 +110,16 @@ class PublisherSession:
         self._queue.begin(batch)
         if self._sender is None or self._sender.done():
             self._sender = self._spawn(self._send_all())
-
         self._wake.set()
 
     async def _close(self) -> None:
         """Close the connection. In-flight messages get the outcome ``Unknown``."""
         if self._sender is not None:
             self._sender.cancel()
+
         self._abandon_in_flight("the publisher was closed")
         self._fail_all(Unavailable("the publisher was closed"))
+
         connection, self._connection = self._connection, None
         if connection is not None:
             await connection.shut_down()
@@ -130,7 +132,11 @@ class PublisherSession:
         while self._sender is this_task:
             await self._wake.wait()
             self._wake.clear()
-            while self._sender is this_task and self._has_room and (queued := self._queue.next_message()) is not None:
+            while self._sender is this_task and self._has_room:
+                queued = self._queue.next_message()
+                if queued is None:
+                    break
+
                 try:
                     await self._send(queued)
                 except asyncio.CancelledError:
@@ -144,7 +150,8 @@ class PublisherSession:
     async def _send(self, queued: QueuedMessage) -> None:
         message = queued.message
         subject = subject_of(message)
-        if (subject_error := publish_subject_error(subject)) is not None:
+        subject_error = publish_subject_error(subject)
+        if subject_error is not None:
             self._queue.fail(queued, Rejected(subject_error, scope="event", certain=True))
             return
 
@@ -170,14 +177,14 @@ class PublisherSession:
         reply_id = self._last_reply_id
         self._in_flight[reply_id] = sent
         self._in_flight_bytes += sent.size
+
         payload = sent.queued.message.payload
         reply = f"{self._reply_prefix}{reply_id}"
         try:
             await connection.publish(sent.subject, payload, reply=reply, headers=headers)
         except (nats.errors.BadSubjectError, nats.errors.BadHeaderError) as error:
-            self._complete(
-                reply_id, Rejected(f"cannot be written: {describe_error(error)}", scope="event", certain=True)
-            )
+            reason = f"cannot be written: {describe_error(error)}"
+            self._complete(reply_id, Rejected(reason, scope="event", certain=True))
         except CLIENT_ERRORS as error:  # raised before any part of the message is written
             self._complete(reply_id, Unavailable(f"not sent: {describe_error(error)}"))
             self._drop_connection(connection, describe_error(error))
@@ -254,10 +261,13 @@ class PublisherSession:
         connection = self._connection
         if connection is None:
             return Unavailable("the connection was lost")
+
         try:
             streams = await JetStreamApi(connection, min(2.0, self._timeout / 4)).stream_names(subject)
         except PillarboxError as error:
-            return replace(to_unavailable(error), scope="broker" if connection.ended.is_set() else "destination")
+            scope: FailureScope = "broker" if connection.ended.is_set() else "destination"
+            return replace(to_unavailable(error), scope=scope)
+
         return no_leader(subject) if streams else no_stream(subject)
 
     # Timeouts
@@ -265,6 +275,7 @@ class PublisherSession:
     def _on_timeout_near(self, batch: QueuedBatch) -> None:
         if not batch.pending:
             return
+
         # Messages with the same key are sent one at a time, so a batch can be slow although the server responds.
         # In that case, stop sending, and use the remaining time to wait for the messages in flight.
         if batch.responses:
@@ -295,9 +306,11 @@ class PublisherSession:
     def _expire(self, batch: QueuedBatch) -> None:
         if not batch.pending:
             return
+
         timeout_reason = f"no acknowledgement within {self._timeout:g} s"
         reachable = self._connection is not None  # `_diagnose_missing_responses` drops an unresponsive connection
-        self._fail_in_flight(batch, Unknown(timeout_reason, scope="destination" if reachable else "broker"))
+        scope: FailureScope = "destination" if reachable else "broker"
+        self._fail_in_flight(batch, Unknown(timeout_reason, scope=scope))
         self._queue.fail_remaining(batch, Unavailable(f"not sent within {self._timeout:g} s"))
         self._wake.set()
 
@@ -319,9 +332,8 @@ class PublisherSession:
                 return connection
 
             if connection is not None:
-                self._drop_connection(
-                    connection, describe_error(connection.failure or OSError("the connection was lost"))
-                )
+                failure = connection.failure or OSError("the connection was lost")
+                self._drop_connection(connection, describe_error(failure))
 
             connection = await connect(
                 self._url,
@@ -331,6 +343,7 @@ class PublisherSession:
                 on_violation=self._on_violation,
             )
             self._on_connected(*connection.name_and_version())
+
             self._reply_prefix = f"{connection.new_inbox()}."
             await connection.subscribe(f"{self._reply_prefix}*", cb=self._on_response)
             self._connection = connection
@@ -350,6 +363,7 @@ class PublisherSession:
         connection.abort()
         _log.warning("NATS at %s: the connection was lost: %s", self._url.redacted, reason)
         self._abandon_in_flight(f"the connection was lost: {reason}")
+
         if self._sender is not None and self._sender is not asyncio.current_task():
             # The sender may be stuck in the client, which waits forever for a full socket buffer to drain.
             self._sender.cancel()
@@ -357,7 +371,10 @@ class PublisherSession:
 
     def _abandon_in_flight(self, text: str) -> None:
         """Give in-flight messages the outcome ``Unknown``. Unsent messages stay queued for the next connection."""
-        abandoned, self._in_flight, self._in_flight_bytes = list(self._in_flight.values()), {}, 0
+        abandoned = list(self._in_flight.values())
+        self._in_flight = {}
+        self._in_flight_bytes = 0
+
         for sent in abandoned:
             self._queue.fail(sent.queued, Unknown(text))
         self._wake.set()
@@ -370,7 +387,11 @@ class PublisherSession:
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
+        if task.cancelled():
+            return
+
+        error = task.exception()
+        if error is not None:
             _log.error("NATS at %s: %r", self._url.redacted, error, exc_info=error)
 
 
@@ -401,6 +422,7 @@ class NatsPublisher(ThreadedPublisher[PublisherSession]):
         """
         if not messages:
             return []
+
         batch = self._ensure_session().submit(QueuedBatch(messages, unordered))
         batch.done.wait(self._timeout)
         return batch.results()

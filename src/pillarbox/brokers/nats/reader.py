@@ -43,7 +43,8 @@ class NatsTopicReader:
         if since is None:
             return {0: retained}
 
-        return {0: retained[bisect_left(retained, since.timestamp(), key=stored_at) :]}
+        first_index = bisect_left(retained, since.timestamp(), key=stored_at)
+        return {0: retained[first_index:]}
 
     def is_compacted(self, topic: str) -> bool:
         """Return True if the stream deletes messages once they are consumed, or limits their number per subject."""
@@ -54,11 +55,11 @@ class NatsTopicReader:
         stream = self._stream_info(topic)
         remaining = offsets.get(0, range(0))
         batch = []
-        while (
-            remaining
-            and (record := self._first_record_from(stream, topic, remaining.start))
-            and record.offset in remaining
-        ):
+        while remaining:
+            record = self._first_record_from(stream, topic, remaining.start)
+            if record is None or record.offset not in remaining:
+                break
+
             batch.append(record)
             remaining = range(record.offset + 1, remaining.stop)
             if len(batch) == _BATCH_SIZE:
@@ -72,14 +73,19 @@ class NatsTopicReader:
 
     def _stream_info(self, subject: str) -> StreamInfo:
         names = self._api.call(JetStreamApi.stream_names, subject)
-        if not names or (info := self._api.call(JetStreamApi.stream_info, names[0])) is None:
-            raise SourceMissingError(f"NATS at {self._api.url.redacted} has no stream with the subject {subject!r}.")
-        return info
+        if names:
+            info = self._api.call(JetStreamApi.stream_info, names[0])
+            if info is not None:
+                return info
+
+        raise SourceMissingError(f"NATS at {self._api.url.redacted} has no stream with the subject {subject!r}.")
 
     def _first_record_from(self, stream: StreamInfo, subject: str, sequence: int) -> StoredRecord | None:
         message = self._api.call(JetStreamApi.next_message, stream.config.name, subject, sequence)
         if message is None or message.seq is None:
             return None
+
         # ``message.headers`` does not preserve invalid UTF-8, so an event ID could differ from the consumer's.
         headers = unescape_headers(parse_header_block(b64decode(message.hdrs or b"")))
-        return StoredRecord(read_event_id(headers), 0, message.seq, message.time.timestamp() if message.time else None)
+        stored_at = message.time.timestamp() if message.time else None
+        return StoredRecord(read_event_id(headers), partition=0, offset=message.seq, at=stored_at)

@@ -57,6 +57,7 @@ class Resequencer:
             self._last_number = number
             self._deliver(incoming)
             return
+
         self.pull_limit = 0
         self._waiting.append(incoming)
         self._has_gap.set()
@@ -77,7 +78,6 @@ class Resequencer:
 
         for incoming in sorted(self._waiting, key=lambda incoming: incoming.position.sequence):
             self._deliver(incoming)
-
         self._waiting.clear()
         self.pull_limit = None
         wake_puller()
@@ -115,7 +115,8 @@ class Resequencer:
             if self._waiting and self._waiting[-1].redelivered:
                 self.pull_limit = min(missing, max(_MIN_REDELIVERY_BATCH, missing // 4))
             elif now >= pull_at:
-                self.pull_limit, pull_at = 1, now + durable.ack_wait / _PULLS_PER_ACK_WAIT
+                self.pull_limit = 1
+                pull_at = now + durable.ack_wait / _PULLS_PER_ACK_WAIT
 
             wake_puller()
             await asyncio.sleep(_CHECK_SECONDS)
@@ -131,7 +132,9 @@ class Resequencer:
     async def _count_missing(self, api: JetStreamApi) -> int:
         """Return how many unacknowledged messages this process lacks. The result may be too high, but not too low."""
         earlier = set(self._unacked.prune_and_list())
-        self._expirations, received = self._unacked.expirations, len(self._waiting)
+        self._expirations = self._unacked.expirations
+        received = len(self._waiting)
+
         info = await api.consumer_info(self._durable.stream, self._durable.name)
         if info is None or info.created != self._durable.created:
             raise BrokerUnavailableError(f"The consumer {self._durable.name!r} has been deleted or recreated.")
@@ -145,4 +148,6 @@ class Resequencer:
             if self._durable.has_sent(delivery) and delivery.sequence > info.ack_floor.stream_seq
         }
         self._last_number = info.delivered.consumer_seq
-        return max(info.num_ack_pending - len(sequences), len(self._waiting) - received)
+        missing = info.num_ack_pending - len(sequences)
+        arrived_during_request = len(self._waiting) - received
+        return max(missing, arrived_during_request)

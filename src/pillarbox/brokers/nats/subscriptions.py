@@ -23,24 +23,39 @@ def read_subscriptions(
 
 async def _read_report(api: JetStreamApi, names: list[str], consumers: KnownConsumers) -> SubscriptionReport:
     async def find_streams(*subjects: str) -> set[str]:
-        return {stream for subject in subjects for stream in await api.stream_names(subject)}
+        found: set[str] = set()
+        for subject in subjects:
+            found.update(await api.stream_names(subject))
+        return found
 
     # A routing key adds tokens to the destination's subject.
     streams = {name: await find_streams(name, f"{name}.>") for name in names}
     consumed_streams = await find_streams(*{source for _, source in consumers})
+
     subscriptions = []
     for stream in sorted(consumed_streams.union(*streams.values())):
+        names_in_stream = [name for name in names if stream in streams[name]]
         for info in await _list_consumers(api, stream):
             subjects = info.config.filter_subjects or [info.config.filter_subject or ">"]
             consumer = unquote(info.name.rsplit("@", 1)[0])  # Pillarbox names its durables "consumer@source".
-            routed = [name for name in names if stream in streams[name] and any(may_route(name, s) for s in subjects)]
-            if routed or (consumer, subjects[0]) in consumers:
-                members = _count_members(info)
-                waiting = (info.num_pending or 0) + (info.num_ack_pending or 0)
-                age = await _read_oldest_age(api, info, subjects[0]) if waiting else 0.0
-                subscriptions.append(Subscription(consumer, ",".join(subjects), members, waiting, age, routed))
+            routed = [name for name in names_in_stream if any(may_route(name, subject) for subject in subjects)]
+            if not routed and (consumer, subjects[0]) not in consumers:
+                continue
 
-    return SubscriptionReport(subscriptions, [name for name in names if streams[name]])
+            members = _count_members(info)
+            waiting = (info.num_pending or 0) + (info.num_ack_pending or 0)
+            age = await _read_oldest_age(api, info, subjects[0]) if waiting else 0.0
+            subscription = Subscription(
+                consumer=consumer,
+                source=",".join(subjects),
+                members=members,
+                waiting=waiting,
+                oldest_age=age,
+                destinations=routed,
+            )
+            subscriptions.append(subscription)
+
+    return SubscriptionReport(subscriptions, searched=[name for name in names if streams[name]])
 
 
 async def _list_consumers(api: JetStreamApi, stream: str) -> list[ConsumerInfo]:
@@ -54,12 +69,17 @@ async def _read_oldest_age(api: JetStreamApi, info: ConsumerInfo, subject: str) 
     """Return the age of the first undelivered message. Some of the delivered messages may be finished."""
     if not info.num_pending or info.delivered is None:
         return None
+
     first = await api.next_message(info.stream_name, subject, info.delivered.stream_seq + 1)
-    return max(0.0, time.time() - first.time.timestamp()) if first and first.time else None
+    if not first or not first.time:
+        return None
+    return max(0.0, time.time() - first.time.timestamp())
 
 
 def _count_members(info: ConsumerInfo) -> int | None:
     """Count the processes that are waiting for messages. A busy process has no open request, and is not counted."""
     if info.config.deliver_subject:
         return int(bool(info.push_bound))
-    return info.num_waiting or (None if info.num_ack_pending else 0)
+    if info.num_waiting:
+        return info.num_waiting
+    return None if info.num_ack_pending else 0

@@ -88,16 +88,23 @@ def parse_nats_url(url: str) -> NatsUrl:
         refuse_tls_options(parts, fix="Remove tls=no, or remove the option.")
 
     secret = load_password(parts)
-    has_password = secret.current() is not None
+    if secret.current() is None:
+        user = None
+        token = parts.user
+    else:
+        user = parts.user
+        token = None
+
+    context = load_tls_context(parts) if secure else None
     return NatsUrl(
-        parts.hosts,
-        parts.user if has_password else None,
-        secret,
-        None if has_password else parts.user,
-        load_tls_context(parts) if secure else None,
-        stream,
-        parse_bool_option(parts, "deduplicate", default=False),
-        parts.redacted,
+        hosts=parts.hosts,
+        user=user,
+        secret=secret,
+        token=token,
+        context=context,
+        stream=stream,
+        deduplicate=parse_bool_option(parts, "deduplicate", default=False),
+        redacted=parts.redacted,
     )
 
 
@@ -109,7 +116,9 @@ MAX_SUBJECT_BYTES: Final = 1_000
 
 def subject_of(message: Message) -> str:
     """Return the destination's name, followed by the routing key if there is one."""
-    return message.destination if not message.routing_key else f"{message.destination}.{message.routing_key}"
+    if message.routing_key:
+        return f"{message.destination}.{message.routing_key}"
+    return message.destination
 
 
 def publish_subject_error(subject: str) -> str | None:
@@ -122,7 +131,11 @@ def publish_subject_error(subject: str) -> str | None:
         return "NATS needs a subject; the destination's name is empty"
     if subject.startswith("$"):  # the server would execute a subject such as $JS.API.STREAM.DELETE
         return f"the subject {subject!r} is reserved for the server, because it begins with '$'"
-    return subject_syntax_error(subject) or (f"the subject {subject!r} is a pattern" if is_pattern(subject) else None)
+    if syntax_error := subject_syntax_error(subject):
+        return syntax_error
+    if is_pattern(subject):
+        return f"the subject {subject!r} is a pattern"
+    return None
 
 
 def subject_syntax_error(subject: str) -> str | None:
