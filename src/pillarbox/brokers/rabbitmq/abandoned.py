@@ -29,6 +29,7 @@ def find_abandoned_queues(
     """
     parsed = parse_rabbitmq_url(url, connect_timeout=_TIMEOUT_SECONDS / 2)
     api = ManagementApi(parsed, time.monotonic() + _TIMEOUT_SECONDS)
+
     queues = set(known)
     warnings = []
     try:
@@ -57,17 +58,23 @@ def find_abandoned_queues(
 
 def _list_own_queues(api: ManagementApi, consumer: str) -> Iterator[str]:
     """Yield the queues named ``CONSUMER.EXCHANGE`` that are bound to that exchange."""
+    prefix = f"{consumer}."
     for queue in api.arguments("queues"):
-        if queue.startswith(f"{consumer}.") and queue.removeprefix(f"{consumer}.") in _find_exchanges(api, queue):
+        if queue.startswith(prefix) and queue.removeprefix(prefix) in _find_exchanges(api, queue):
             yield queue
 
 
 def _find_exchanges(api: ManagementApi, queue: str) -> set[str]:
-    return {binding["source"] for binding in api.get("queues", queue, "bindings") or () if binding["source"]}
+    bindings = api.get("queues", queue, "bindings") or ()
+    return {binding["source"] for binding in bindings if binding["source"]}
 
 
 def _warn_about_last_queues(api: ManagementApi, queues: Collection[str]) -> Iterator[str]:
-    for name in sorted({exchange for queue in queues for exchange in _find_exchanges(api, queue)}):
+    names: set[str] = set()
+    for queue in queues:
+        names.update(_find_exchanges(api, queue))
+
+    for name in sorted(names):
         exchange = api.get("exchanges", name)
         bindings = api.get("exchanges", name, "bindings/source") or ()
         others = (binding for binding in bindings if binding["destination"] not in queues)

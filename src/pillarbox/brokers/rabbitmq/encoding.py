@@ -31,11 +31,14 @@ def build_properties(message: Message) -> BasicProperties:
         headers[KEY] = message.key
 
     correlation_id = headers.get(CORRELATION_ID, "")
+    if not 0 < len(correlation_id.encode()) <= _MAX_SHORT_STRING_BYTES:
+        correlation_id = None
+
     properties = BasicProperties(
         content_type=message.content_type,
         headers=headers,
         delivery_mode=_PERSISTENT,
-        correlation_id=correlation_id if 0 < len(correlation_id.encode()) <= _MAX_SHORT_STRING_BYTES else None,
+        correlation_id=correlation_id,
         message_id=message.event_id,
         # An AMQP timestamp has no fractions and cannot precede 1970. The exact time is in the headers.
         timestamp=max(0, int(message.occurred_at.timestamp())),
@@ -72,8 +75,9 @@ def text_headers(headers: Mapping[str, Any] | None) -> dict[str, str]:
 
 def text_properties(method: Any, properties: BasicProperties) -> dict[str, str]:
     """Return a delivery's routing and standard properties as headers. Omit those without a value."""
+    message_id = _to_text(properties.message_id, ID) if properties.message_id else None
     values = {
-        AMQP_MESSAGE_ID: properties.message_id and _to_text(properties.message_id, ID),
+        AMQP_MESSAGE_ID: message_id,
         AMQP_TYPE: properties.type,
         BROKER_TIMESTAMP: properties.timestamp,
         MEDIA_TYPE: properties.content_type,
@@ -98,4 +102,6 @@ def _with_text_names(value: object) -> object:
     """Convert the keys of nested tables to text. A key that is not UTF-8 is bytes, which ``json.dumps`` rejects."""
     if isinstance(value, dict):
         return {_to_text(name): _with_text_names(item) for name, item in value.items()}
-    return [_with_text_names(item) for item in value] if isinstance(value, list) else value
+    if isinstance(value, list):
+        return [_with_text_names(item) for item in value]
+    return value

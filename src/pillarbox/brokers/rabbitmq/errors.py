@@ -64,6 +64,7 @@ def classify_channel_close(error: ChannelClosedByBroker, message: Message) -> Re
         if "access to topic" in error.reply_text:  # topic permissions apply to routing keys
             return Rejected(text, scope="route", cause="access-denied")
         return Rejected(text, scope="destination", certain=True, cause="access-denied")
+
     text = f"{error.reply_text} ({error.reply_code}; the payload has {len(message.payload):,} bytes)"
     return Rejected(text, scope="event", certain=error.reply_code in _PERMANENT)
 
@@ -73,7 +74,8 @@ _HANDSHAKE_FIX: Final = "Check that this is the port for TLS (usually 5671), and
 
 def translate_connect_error(error: BaseException, redacted_url: str) -> PillarboxError:
     # pika guesses the cause from the step at which the broker closed the connection, so check the broker's text first.
-    if "connection limit" in (text := describe_error(error).removeprefix("ProbableAccessDeniedError: ")):
+    text = describe_error(error).removeprefix("ProbableAccessDeniedError: ")
+    if "connection limit" in text:
         return BrokerUnavailableError(
             f"RabbitMQ at {redacted_url} has reached a connection limit: {text}.",
             fix="Close unused connections, or raise the limit of the virtual host, the user or the node.",
@@ -93,10 +95,9 @@ def translate_connect_error(error: BaseException, redacted_url: str) -> Pillarbo
 
     cause = _root_cause(error)
     if isinstance(cause, ssl.SSLError):
-        untrusted = isinstance(cause, ssl.SSLCertVerificationError)
+        fix = UNTRUSTED_FIX if isinstance(cause, ssl.SSLCertVerificationError) else _HANDSHAKE_FIX
         return BrokerUnavailableError(
-            f"RabbitMQ at {redacted_url}: the TLS handshake failed: {describe_error(error)}.",
-            fix=UNTRUSTED_FIX if untrusted else _HANDSHAKE_FIX,
+            f"RabbitMQ at {redacted_url}: the TLS handshake failed: {describe_error(error)}.", fix=fix
         )
 
     # pika reads a TLS alert or an HTTP response as the header of a very large frame.

@@ -29,7 +29,9 @@ def queue_of(consumer: str, source: str) -> str:
     >>> queue_of("stock", "orders"), queue_of("stock", "queue:invoices")
     ('stock.orders', 'invoices')
     """
-    return f"{consumer}.{source}" if is_plain(source) else source.removeprefix(QUEUE_PREFIX)
+    if is_plain(source):
+        return f"{consumer}.{source}"
+    return source.removeprefix(QUEUE_PREFIX)
 
 
 def map_queues(consumer: str, sources: Sequence[str]) -> dict[str, str]:
@@ -56,9 +58,10 @@ def map_queues(consumer: str, sources: Sequence[str]) -> dict[str, str]:
 def check_queues(queues: Sequence[ConsumerQueue]) -> None:
     """Raise InvalidConsumerError (PB-041) if a name is unusable, or if two different consumers read one queue."""
     readers = defaultdict[str, list[tuple[str, str]]](list)
-    for reader, own_queues in groupby(queues, lambda queue: (queue.consumer, queue.url)):
-        for name in map_queues(reader[0], [queue.source for queue in own_queues]):
-            readers[name].append(reader)
+    for (consumer, url), own_queues in groupby(queues, lambda queue: (queue.consumer, queue.url)):
+        sources = [queue.source for queue in own_queues]
+        for name in map_queues(consumer, sources):
+            readers[name].append((consumer, url))
 
     for name, group in readers.items():
         for (first, first_url), (second, second_url) in combinations(group, 2):
@@ -78,5 +81,8 @@ def _virtual_hosts_of(url: str) -> set[tuple[str, int, str]]:
 
 
 def may_route(destination: str, source: str) -> bool:
-    """Any destination may reach an existing queue, because only the broker knows that queue's bindings."""
+    """Return whether a message for ``destination`` may reach ``source``.
+
+    Any destination may reach an existing queue, because only the broker knows that queue's bindings.
+    """
     return destination == source or not is_plain(source)

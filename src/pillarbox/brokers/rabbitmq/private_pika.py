@@ -38,7 +38,9 @@ def abort_connection(connection: Any, reason: str) -> None:
 
 
 class ConsumerConnection(AsyncioConnection):
-    """Guarantee: a message whose properties pika cannot decode is not lost, and does not block its queue.
+    """A connection that also delivers the messages whose properties pika cannot decode.
+
+    Guarantee: such a message is not lost, and does not block its queue.
 
     pika discards a message with deeply nested headers. After other errors it closes the connection, so RabbitMQ would
     redeliver the message forever. This class delivers the body instead, with the error and the properties as headers.
@@ -92,7 +94,10 @@ def consumers_of(channel: Any) -> dict[str, object]:
 
 
 class SocketReader:
-    """Guarantee: a consumer buffers about ``prefetch_bytes`` at most. RabbitMQ's prefetch does not limit bytes."""
+    """Pauses reading from a connection's socket.
+
+    Guarantee: a consumer buffers about ``prefetch_bytes`` at most. RabbitMQ's prefetch does not limit bytes.
+    """
 
     @private_api("pika", "limit a consumer's memory")
     def __init__(self, connection: Any) -> None:
@@ -114,12 +119,12 @@ class SocketReader:
         keepalive_seconds = min(connection.params.heartbeat + 3, _MAX_KEEPALIVE_SECONDS)
         loop.remove_reader(self.fileno)
         self.transport._on_socket_readable = lambda: None  # With TLS, each read schedules this for the next read.
+
         last_read_at = time.monotonic()
         while is_full() and connection.is_open:
             if time.monotonic() - last_read_at > keepalive_seconds:
                 self.read()
                 last_read_at = time.monotonic()
-
             await asyncio.sleep(_PAUSE_CHECK_SECONDS)
 
         self.transport._on_socket_readable = self.read

@@ -35,7 +35,8 @@ class Takeover:
 
     async def is_queue_unused(self, connection: Connection, channel: Channel) -> bool:
         """Return whether no other client has the queue's messages. Call this repeatedly until it returns True."""
-        counts = (await channel.call(channel.raw.queue_declare, self._queue, passive=True)).method
+        response = await channel.call(channel.raw.queue_declare, self._queue, passive=True)
+        counts = response.method
         if counts.consumer_count != self._consumers:
             self._consumers = counts.consumer_count
             self.restart_wait()
@@ -60,7 +61,7 @@ class Takeover:
         self._waiting_since = None
 
     async def _is_replicated_queue_unused(self, connection: Connection, messages: int) -> bool:
-        """After a node fails, the counts can be wrong.
+        """Return whether no other client has messages of a replicated queue. A node's failure can falsify the counts.
 
         A quorum queue without a leader reports no consumers and no messages. Its new leader may count a consumer of
         the failed node until that node returns, although it has requeued that consumer's messages.
@@ -71,12 +72,14 @@ class Takeover:
             return False
         if not self._consumers:
             return True
+
         statistics = await read_statistics(connection, self._url, self._queue)
-        return (statistics.get("consumers"), statistics.get("messages_unacknowledged")) == (0, 0)
+        return statistics.get("consumers") == 0 and statistics.get("messages_unacknowledged") == 0
 
     async def _has_other_client_finished(self, connection: Connection) -> bool:
-        """A classic queue stops counting a client that unsubscribes, although that client keeps its messages.
+        """Return whether the previous client of a classic queue has acknowledged or returned all of its messages.
 
+        A classic queue stops counting a client that unsubscribes, although that client keeps its messages.
         Most clients shut down in this way: they unsubscribe, finish some messages, and then return the others. Only the
         management API shows those messages. It is optional for classic queues, so without it only the wait applies.
         """
@@ -103,5 +106,6 @@ class Takeover:
             self._waiting_since = now
         if now - self._waiting_since < WAIT_SECONDS:
             return False
+
         self._waiting_since = now
         return True
