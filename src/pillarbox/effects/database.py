@@ -44,7 +44,9 @@ class _Pool:
         engine = create_own_engine(database, pool_size=POOL_SIZE)
         if test_mode.is_enabled():  # An idle connection would prevent the test from dropping its database.
             event.listen(engine, "checkin", _close_connection)
-        self.transactions = Transactions(engine, tries=MAX_TRIES if dialect_of(engine).has_server else _SQLITE_TRIES)
+
+        tries = MAX_TRIES if dialect_of(engine).has_server else _SQLITE_TRIES
+        self.transactions = Transactions(engine, tries=tries)
         weakref.finalize(self, _dispose_in_process, engine, os.getpid())
 
 
@@ -53,7 +55,7 @@ def _close_connection(_driver_connection: object, entry: ConnectionPoolEntry) ->
 
 
 def _dispose_in_process(engine: Engine, process_id: int) -> None:
-    """A forked process must not end its parent's sessions."""
+    """Dispose of the engine. A forked process leaves the connections open, because they are its parent's sessions."""
     engine.dispose(close=os.getpid() == process_id)
 
 
@@ -82,15 +84,16 @@ class EffectDatabase:
         except DatabaseBusyError as error:
             if parse_url(url_of(database)).get_backend_name() != "sqlite":
                 raise
-
             raise _single_writer_error() from error
 
     def _resolve(self) -> Database:
         return database_of(call_if_function(self._argument))
 
     def _choose_transactions(self, database: Database) -> Transactions | OuterTransaction:
-        if (outer := find_outer_transaction(database)) is not None:
+        outer = find_outer_transaction(database)
+        if outer is not None:
             return outer
+
         if isinstance(database, Engine) and is_borrowing(database):  # the connection of a Django test
             return Transactions(database)
 
@@ -98,13 +101,19 @@ class EffectDatabase:
             _require_no_transaction(database)
             return Transactions(database.execution_options(schema_translate_map=None))
 
-        key = os.getpid(), database_key(database)
-        self._pool = pool = _pools.get(key) or _pools.setdefault(key, _Pool(database))
+        key = (os.getpid(), database_key(database))
+        pool = _pools.get(key)
+        if pool is None:
+            pool = _pools.setdefault(key, _Pool(database))
+        self._pool = pool
         return pool.transactions
 
 
 def _require_no_transaction(engine: Engine) -> None:
-    """An in-memory database has one connection, so committing a record would also commit the handler's writes."""
+    """Raise ConfigError if an in-memory database has an open transaction.
+
+    Such a database has one connection, so committing a record would also commit the handler's writes.
+    """
     with engine.connect() as connection:
         if getattr(connection.connection.driver_connection, "in_transaction", False):
             raise _single_writer_error()
