@@ -16,4 +16,4 @@ def test_isolation_continues_in_the_next_call_after_a_timeout() -> None:
         client.limit_batches(1)
         topics = Mock(partly_primed=lambda _names: {})
         EpochSender(client, topics, KafkaBatch([MESSAGE], deadline=time.monotonic() + 0.3), lambda *_: False).run()
-        assert client.sends_batches_alone_invalid_record
+        assert client.is_searching_for_invalid_record
