@@ -4,32 +4,29 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from enum import IntEnum
+from functools import lru_cache
 from typing import Final
 
 from sqlalchemy import Connection
 
 from pillarbox.core.inbox.deduplication_sql import insert_records
-from pillarbox.core.inbox.parking import hold_table, match_holds
 from pillarbox.db.dialects import POSTGRES, dialect_of
-from pillarbox.db.raw_sql import array_literal, encode_json, execute, placeholders
+from pillarbox.db.raw_sql import array_literal, encode_json, execute, one_line, placeholders
 
 MAX_CHECKS: Final = 300
 """With three parameters for each event, this stays below the 999 parameters of older SQLite versions."""
 
-_JSON_IDS: Final = "json_array_elements_text(CAST(CAST(? AS text) AS json))"
-
 
 class CheckResult(IntEnum):
-    """What the database knows about an event. If several apply, the lowest counts."""
+    """What the database knows about an event. If several apply, the lowest counts.
+
+    An event with an unfinished record is parked like a held one. It becomes a dead letter when it is claimed.
+    """
 
     RECORDED = 0
     PARKED_OR_ERASED = 1
     HELD = 2
     NEW = 3
-
-
-# An event with an unfinished record is parked like a held one. It becomes a dead letter when it is claimed.
-_RESULT_OF_RECORD: Final = f"CASE WHEN applied_at IS NULL THEN {CheckResult.HELD:d} ELSE {CheckResult.RECORDED:d} END"
 
 
 def record_and_check(
@@ -51,17 +48,26 @@ def record_and_check(
 
 
 def _check(connection: Connection, consumer: str, hashes: Mapping[str, int]) -> dict[str, CheckResult]:
-    matches = f"event_id IN ({placeholders(hashes)})"
-    use_index = dialect_of(connection).force_index
-    sql = (
-        f"SELECT {_RESULT_OF_RECORD}, event_id, 0 FROM pillarbox_inbox_event{use_index()}"
-        f" WHERE consumer = ? AND {matches}"
-        f" UNION ALL SELECT {CheckResult.PARKED_OR_ERASED:d}, event_id, 0 FROM pillarbox_inbox_parked"
-        f" WHERE consumer = ? AND {matches}"
-        f" UNION ALL SELECT {CheckResult.PARKED_OR_ERASED:d}, event_id, 0 FROM pillarbox_inbox_erasure WHERE {matches}"
-        f" UNION ALL SELECT {CheckResult.HELD:d}, NULL, key_hash FROM {hold_table(connection)}"
-        f" WHERE {match_holds(connection, hashes.values())} LIMIT {4 * len(hashes)}"
-    )
+    dialect = dialect_of(connection)
+    id_list = placeholders(hashes)
+    sql = f"""
+        SELECT CASE WHEN applied_at IS NULL THEN {CheckResult.HELD:d} ELSE {CheckResult.RECORDED:d} END, event_id, 0
+        FROM pillarbox_inbox_event{dialect.force_index()}
+        WHERE consumer = ? AND event_id IN ({id_list})
+        UNION ALL
+        SELECT {CheckResult.PARKED_OR_ERASED:d}, event_id, 0
+        FROM pillarbox_inbox_parked
+        WHERE consumer = ? AND event_id IN ({id_list})
+        UNION ALL
+        SELECT {CheckResult.PARKED_OR_ERASED:d}, event_id, 0
+        FROM pillarbox_inbox_erasure
+        WHERE event_id IN ({id_list})
+        UNION ALL
+        SELECT {CheckResult.HELD:d}, NULL, key_hash
+        FROM pillarbox_inbox_hold{dialect.force_index()}
+        WHERE {dialect.id_in(hashes.values(), "key_hash")} AND consumer = ?
+        LIMIT {4 * len(hashes)}
+    """
     rows = execute(connection, sql, consumer, *hashes, consumer, *hashes, *hashes, consumer).all()
     holds = {key_hash for _, event_id, key_hash in rows if event_id is None}
     results = {id_: CheckResult.HELD if key_hash in holds else CheckResult.NEW for id_, key_hash in hashes.items()}
@@ -76,27 +82,64 @@ def _run_on_postgres(
     connection: Connection, consumer: str, succeeded: Sequence[str], hashes: Mapping[str, int], lock_wait: int
 ) -> dict[str, CheckResult]:
     # Even without rows, the INSERT fails on a read-only server. No handler then starts that could not be recorded.
-    insert = (
-        "INSERT INTO pillarbox_inbox_event (consumer, event_id, applied_at)"
-        " SELECT CAST(? AS varchar), id, clock_timestamp()"
-        f" FROM {_JSON_IDS} AS id WHERE (SELECT set_config('lock_timeout', '{lock_wait:d}s', true) <> '')"
-        " ON CONFLICT (consumer, event_id) DO NOTHING"
-    )
     records = (consumer, encode_json(sorted(succeeded)))
     if not hashes:
-        execute(connection, insert, *records)
+        execute(connection, _postgres_record_sql(lock_wait), *records)
         return {}
 
-    sql = (
-        f"WITH recorded AS ({insert}) SELECT id, result FROM (SELECT id, COALESCE("
-        f"(SELECT {_RESULT_OF_RECORD} FROM pillarbox_inbox_event WHERE consumer = ? AND event_id = v.id),"
-        f" (SELECT {CheckResult.PARKED_OR_ERASED:d} FROM pillarbox_inbox_parked WHERE consumer = ?"
-        " AND event_id = v.id),"
-        f" (SELECT {CheckResult.PARKED_OR_ERASED:d} FROM pillarbox_inbox_erasure WHERE event_id = v.id),"
-        f" (SELECT {CheckResult.HELD:d} FROM pillarbox_inbox_hold WHERE consumer = ? AND key_hash = v.hash)) AS result"
-        f" FROM ROWS FROM ({_JSON_IDS}, unnest(CAST(CAST(? AS text) AS bigint[]))) AS v(id, hash)"
-        " OFFSET 0) AS checked WHERE result IS NOT NULL"
-    )
+    sql = _postgres_record_and_check_sql(lock_wait)
     events = encode_json([*hashes]), array_literal(hashes.values())
     rows = execute(connection, sql, *records, consumer, consumer, consumer, *events)
     return dict.fromkeys(hashes, CheckResult.NEW) | {event_id: CheckResult(result) for event_id, result in rows}
+
+
+@lru_cache
+def _postgres_record_sql(lock_wait: int) -> str:
+    return one_line(f"""
+        INSERT INTO pillarbox_inbox_event (consumer, event_id, applied_at)
+        SELECT CAST(? AS varchar), id, clock_timestamp()
+        FROM json_array_elements_text(CAST(CAST(? AS text) AS json)) AS id
+        WHERE (SELECT set_config('lock_timeout', '{lock_wait:d}s', true) <> '')
+        ON CONFLICT (consumer, event_id) DO NOTHING
+    """)
+
+
+@lru_cache
+def _postgres_record_and_check_sql(lock_wait: int) -> str:
+    return one_line(f"""
+        WITH recorded AS (
+            INSERT INTO pillarbox_inbox_event (consumer, event_id, applied_at)
+            SELECT CAST(? AS varchar), id, clock_timestamp()
+            FROM json_array_elements_text(CAST(CAST(? AS text) AS json)) AS id
+            WHERE (SELECT set_config('lock_timeout', '{lock_wait:d}s', true) <> '')
+            ON CONFLICT (consumer, event_id) DO NOTHING
+        )
+        SELECT id, result
+        FROM (
+            SELECT id, COALESCE(
+                (
+                    SELECT CASE WHEN applied_at IS NULL THEN {CheckResult.HELD:d} ELSE {CheckResult.RECORDED:d} END
+                    FROM pillarbox_inbox_event
+                    WHERE consumer = ? AND event_id = v.id
+                ), (
+                    SELECT {CheckResult.PARKED_OR_ERASED:d}
+                    FROM pillarbox_inbox_parked
+                    WHERE consumer = ? AND event_id = v.id
+                ), (
+                    SELECT {CheckResult.PARKED_OR_ERASED:d}
+                    FROM pillarbox_inbox_erasure
+                    WHERE event_id = v.id
+                ), (
+                    SELECT {CheckResult.HELD:d}
+                    FROM pillarbox_inbox_hold
+                    WHERE consumer = ? AND key_hash = v.hash
+                )
+            ) AS result
+            FROM ROWS FROM (
+                json_array_elements_text(CAST(CAST(? AS text) AS json)),
+                unnest(CAST(CAST(? AS text) AS bigint[]))
+            ) AS v(id, hash)
+            OFFSET 0
+        ) AS checked
+        WHERE result IS NOT NULL
+    """)

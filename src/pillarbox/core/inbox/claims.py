@@ -28,6 +28,7 @@ PAGE_BYTES: Final = 1_000_000
 _MAX_MISSING_HANDLERS: Final = 1_000
 _MAX_CORRECTIONS: Final = 5_000
 _CLOCK_TOLERANCE_SECONDS: Final = 5
+_DUE_INDEX: Final = "pillarbox_inbox_hold_due"
 
 
 class ParkedEvent(NamedTuple):
@@ -131,16 +132,32 @@ class Claimant:
         """Return up to ``limit`` holds that wait for a retry, and as many others, ordered by their due time."""
         dialect = dialect_of(connection)
         dialect.prefer_indexes(connection)
-        others = f" AND NOT {dialect.id_in(excluded, 'key_hash')}" if excluded else ""
-        columns = f"key_hash, {dialect.seconds_since('due_at')} AS overdue, is_retry, is_shared"
-        selects = []
-        parameters = list[object]()
-        for is_retry in ("false", "true"):
-            sql, values = self._build_select(connection, columns, is_retry)
-            selects.append(f"SELECT * FROM ({sql}{others} ORDER BY due_at LIMIT {limit:d}) AS retry_{is_retry}")
-            parameters += values
 
-        rows = execute(connection, f"{' UNION ALL '.join(selects)} ORDER BY 2 DESC LIMIT {2 * limit:d}", *parameters)
+        unless_failed = self._unless_failed_sql(connection)
+        unless_excluded = f"AND NOT {dialect.id_in(excluded, 'key_hash')}" if excluded else ""
+        sql = f"""
+            SELECT * FROM (
+                SELECT key_hash, {dialect.seconds_since("due_at")} AS overdue, is_retry, is_shared
+                FROM pillarbox_inbox_hold{dialect.force_index(_DUE_INDEX)}
+                WHERE consumer = ? AND is_retry IN (false) AND due_at IS NOT NULL
+                    AND source IN ({placeholders(self.sources)}) {unless_failed} {unless_excluded}
+                ORDER BY due_at
+                LIMIT {limit:d}
+            ) AS retry_false
+            UNION ALL
+            SELECT * FROM (
+                SELECT key_hash, {dialect.seconds_since("due_at")} AS overdue, is_retry, is_shared
+                FROM pillarbox_inbox_hold{dialect.force_index(_DUE_INDEX)}
+                WHERE consumer = ? AND is_retry IN (true) AND due_at IS NOT NULL
+                    AND source IN ({placeholders(self.sources)}) {unless_failed} {unless_excluded}
+                ORDER BY due_at
+                LIMIT {limit:d}
+            ) AS retry_true
+            ORDER BY 2 DESC
+            LIMIT {2 * limit:d}
+        """
+        parameters = self._scope_parameters()
+        rows = execute(connection, sql, *parameters, *parameters)
         return [
             ScheduledHold(key_hash, due_in=-float(overdue), is_retry=bool(is_retry), is_shared=bool(is_shared))
             for key_hash, overdue, is_retry, is_shared in rows
@@ -151,60 +168,112 @@ class Claimant:
         dialect = dialect_of(connection)
         now = dialect.now_plus("0")
         soon = dialect.now_plus(f"{self.lease:.3f}")
-        condition = f"due_at <= {now} OR claim = ? OR (crashes > 0 AND due_at <= {soon})"
-        condition += f" OR ({parking.match_shared(connection)})"
-        return bool(self._select_scheduled(connection, "key_hash", f" AND ({condition}) LIMIT 1", self.token))
+        sql = f"""
+            SELECT key_hash
+            FROM pillarbox_inbox_hold{dialect.force_index(_DUE_INDEX)}
+            WHERE consumer = ? AND is_retry IN (false, true) AND due_at IS NOT NULL
+                AND source IN ({placeholders(self.sources)}) {self._unless_failed_sql(connection)}
+                AND (
+                    due_at <= {now}
+                    OR claim = ?
+                    OR (crashes > 0 AND due_at <= {soon})
+                    OR ({parking.match_shared(connection)})
+                )
+            LIMIT 1
+        """
+        return bool(self._select_scheduled(connection, sql, self.token))
 
     def count_shared_events(self, connection: Connection, most_per_key: int) -> int:
         """Count the events of the holds in `parking.match_shared`. This reads two parked rows for each hold."""
-        dialect_of(connection).prefer_indexes(connection)
-        length = f"{parking.select_position(connection, 'DESC')} - {parking.select_position(connection, 'ASC')} + 1"
-        sql, values = self._build_select(connection, f"SUM(LEAST({length}, {most_per_key:d}))", "false")
-        return int(execute(connection, f"{sql} AND {parking.match_shared(connection)}", *values).scalar() or 0)
+        dialect = dialect_of(connection)
+        dialect.prefer_indexes(connection)
+
+        last_position = parking.select_position(connection, "DESC")
+        first_position = parking.select_position(connection, "ASC")
+        sql = f"""
+            SELECT SUM(LEAST({last_position} - {first_position} + 1, {most_per_key:d}))
+            FROM pillarbox_inbox_hold{dialect.force_index(_DUE_INDEX)}
+            WHERE consumer = ? AND is_retry IN (false) AND due_at IS NOT NULL
+                AND source IN ({placeholders(self.sources)}) {self._unless_failed_sql(connection)}
+                AND {parking.match_shared(connection)}
+        """
+        return int(execute(connection, sql, *self._scope_parameters()).scalar() or 0)
 
     def find_missing_handlers(self, connection: Connection) -> list[str]:
         """Return the event types and tasks for which events wait, because some process had no handler for them."""
-        condition = f" AND missing_handler IS NOT NULL LIMIT {_MAX_MISSING_HANDLERS}"
-        return [name for (name,) in self._select_scheduled(connection, "DISTINCT missing_handler", condition)]
+        sql = f"""
+            SELECT DISTINCT missing_handler
+            FROM pillarbox_inbox_hold{dialect_of(connection).force_index(_DUE_INDEX)}
+            WHERE consumer = ? AND is_retry IN (false, true) AND due_at IS NOT NULL
+                AND source IN ({placeholders(self.sources)}) {self._unless_failed_sql(connection)}
+                AND missing_handler IS NOT NULL
+            LIMIT {_MAX_MISSING_HANDLERS}
+        """
+        return [name for (name,) in self._select_scheduled(connection, sql)]
 
     def find_waiting_for(self, connection: Connection, names: Sequence[str], limit: int) -> list[int]:
         """Return the hashes of the holds that wait for a handler of these event types or tasks."""
-        condition = f" AND missing_handler IN ({placeholders(names)}) LIMIT {limit:d}"
-        return [key_hash for (key_hash,) in self._select_scheduled(connection, "key_hash", condition, *names)]
+        sql = f"""
+            SELECT key_hash
+            FROM pillarbox_inbox_hold{dialect_of(connection).force_index(_DUE_INDEX)}
+            WHERE consumer = ? AND is_retry IN (false, true) AND due_at IS NOT NULL
+                AND source IN ({placeholders(self.sources)}) {self._unless_failed_sql(connection)}
+                AND missing_handler IN ({placeholders(names)})
+            LIMIT {limit:d}
+        """
+        return [key_hash for (key_hash,) in self._select_scheduled(connection, sql, *names)]
 
     def correct_schedules(self, connection: Connection, hashes: Collection[int]) -> None:
         """Start the delays and leases of the holds from `find_scheduled_in_future` again, at the current time."""
         dialect = dialect_of(connection)
-        if holds := parking.lock_holds(connection, self.consumer, hashes, skip_locked=self.skip_locked):
-            delay = f"{dialect.seconds_since('scheduled_at')} - {dialect.seconds_since('due_at')}"
-            sql = (
-                f"UPDATE {parking.hold_table(connection)} SET due_at = {dialect.now_plus(delay)},"
-                f" scheduled_at = {dialect.now} WHERE {parking.match_holds(connection, holds)}"
-            )
-            execute(connection, sql, self.consumer)
+        holds = parking.lock_holds(connection, self.consumer, hashes, skip_locked=self.skip_locked)
+        if not holds:
+            return
+
+        delay = f"{dialect.seconds_since('scheduled_at')} - {dialect.seconds_since('due_at')}"
+        sql = f"""
+            UPDATE pillarbox_inbox_hold{dialect.force_index()}
+            SET due_at = {dialect.now_plus(delay)}, scheduled_at = {dialect.now}
+            WHERE {dialect.id_in(holds, "key_hash")} AND consumer = ?
+        """
+        execute(connection, sql, self.consumer)
 
     def find_scheduled_in_future(self, connection: Connection) -> list[int]:
         """Return the hashes of holds that would be due too late, because the database's clock was set back."""
-        future = dialect_of(connection).now_plus(f"{_CLOCK_TOLERANCE_SECONDS}")
-        condition = f" AND scheduled_at > (SELECT {future}) LIMIT {_MAX_CORRECTIONS}"
-        return [key_hash for (key_hash,) in self._select_scheduled(connection, "key_hash", condition)]
+        dialect = dialect_of(connection)
+        sql = f"""
+            SELECT key_hash
+            FROM pillarbox_inbox_hold{dialect.force_index(_DUE_INDEX)}
+            WHERE consumer = ? AND is_retry IN (false, true) AND due_at IS NOT NULL
+                AND source IN ({placeholders(self.sources)}) {self._unless_failed_sql(connection)}
+                AND scheduled_at > (SELECT {dialect.now_plus(str(_CLOCK_TOLERANCE_SECONDS))})
+            LIMIT {_MAX_CORRECTIONS}
+        """
+        return [key_hash for (key_hash,) in self._select_scheduled(connection, sql)]
 
-    def _select_scheduled(self, connection: Connection, columns: str, rest: str, *parameters: object) -> Sequence[Any]:
-        sql, values = self._build_select(connection, columns, "false, true")
-        return list(execute(connection, sql + rest, *values, *parameters).all())
+    def _select_scheduled(self, connection: Connection, sql: str, *parameters: object) -> Sequence[Any]:
+        """Run a query for this process's scheduled holds. ``parameters`` follow those of `_scope_parameters`."""
+        return list(execute(connection, sql, *self._scope_parameters(), *parameters).all())
 
-    def _build_select(self, connection: Connection, columns: str, retry_values: str) -> tuple[str, list[object]]:
-        """Return a query for this process's scheduled holds, and its parameters."""
-        sql = (
-            f"SELECT {columns} FROM"
-            f" pillarbox_inbox_hold{dialect_of(connection).force_index('pillarbox_inbox_hold_due')} WHERE consumer = ?"
-            f" AND is_retry IN ({retry_values}) AND due_at IS NOT NULL AND source IN ({placeholders(self.sources)})"
-        )
+    def _scope_parameters(self) -> list[object]:
+        """Return the parameters for ``consumer = ?``, ``source IN (...)`` and `_unless_failed_sql`."""
         if self.ignore_failures_since is None:
-            return sql, [self.consumer, *self.sources]
+            return [self.consumer, *self.sources]
+        return [self.consumer, *self.sources, self.ignore_failures_since]
 
-        sql += f" AND {_has_not_failed_since(connection)}"
-        return sql, [self.consumer, *self.sources, self.ignore_failures_since]
+    def _unless_failed_sql(self, connection: Connection) -> str:
+        """Return SQL that excludes the holds whose first event has failed since ``ignore_failures_since``, if set."""
+        if self.ignore_failures_since is None:
+            return ""
+
+        dialect = dialect_of(connection)
+        return f"""AND (
+            SELECT p.attempts > 0 AND p.failed_at BETWEEN ? AND {dialect.now_plus("1")}
+            FROM pillarbox_inbox_parked AS p{dialect.force_index()}
+            WHERE p.key_hash = pillarbox_inbox_hold.key_hash AND p.consumer = pillarbox_inbox_hold.consumer
+            ORDER BY p.key_hash, p.consumer, p.key_position
+            LIMIT 1
+        ) IS NOT TRUE"""
 
     def claim(
         self, connection: Connection, hashes: Collection[int], delay_of: Callable[[Hold], float | None], page_size: int
@@ -255,10 +324,11 @@ class Claimant:
         # After a crash, a claim has only one event. If that event is finished, the next one has not started.
         crashes = 0 if not unfinished or (hold.crashes and event_ids[0] in recorded) else hold.crashes + 1
         if crashes:
-            sql = (
-                "UPDATE pillarbox_inbox_parked SET attempts = attempts + 1 WHERE event_id = ? AND consumer = ?"
-                " AND attempts < ?"
-            )
+            sql = """
+                UPDATE pillarbox_inbox_parked
+                SET attempts = attempts + 1
+                WHERE event_id = ? AND consumer = ? AND attempts < ?
+            """
             execute(connection, sql, unfinished[0], self.consumer, MAX_ATTEMPTS)
 
         parking.schedule_holds(connection, self.consumer, [key_hash], Schedule(), crashes=f"{crashes:d}")
@@ -276,22 +346,31 @@ class Claimant:
         return [*map(_to_event, rows)]
 
     def _select_events(self, connection: Connection, key_hash: int, columns: str, limit: int) -> Sequence[Any]:
-        sql = (
-            f"SELECT {columns} FROM pillarbox_inbox_parked AS p{dialect_of(connection).force_index()}"
-            f" WHERE key_hash = {key_hash:d} AND consumer = ? ORDER BY key_position LIMIT {limit:d}"
-        )
+        sql = f"""
+            SELECT {columns}
+            FROM pillarbox_inbox_parked AS p{dialect_of(connection).force_index()}
+            WHERE key_hash = {key_hash:d} AND consumer = ?
+            ORDER BY key_position
+            LIMIT {limit:d}
+        """
         return list(execute(connection, sql, self.consumer).all())
 
     @staticmethod
     def _event_columns(connection: Connection) -> str:
-        return (
-            "p.event_id, p.source, p.origin, p.message_key, p.headers, p.payload, p.state, p.attempts,"
-            f" {dialect_of(connection).seconds_since('p.parked_at')},"
-            " (SELECT e.applied_at IS NOT NULL FROM pillarbox_inbox_event AS e"
-            " WHERE e.consumer = p.consumer AND e.event_id = p.event_id),"
-            f" p.succeeded_handlers, p.fingerprint, {dialect_of(connection).seconds_since('p.regular_retry_at')},"
-            f" {dialect_of(connection).seconds_since('p.conflicting_since')}"
-        )
+        """Return the list of columns that `_to_event` expects."""
+        dialect = dialect_of(connection)
+        return f"""
+            p.event_id, p.source, p.origin, p.message_key, p.headers, p.payload, p.state, p.attempts,
+            {dialect.seconds_since("p.parked_at")},
+            (
+                SELECT e.applied_at IS NOT NULL
+                FROM pillarbox_inbox_event AS e
+                WHERE e.consumer = p.consumer AND e.event_id = p.event_id
+            ),
+            p.succeeded_handlers, p.fingerprint,
+            {dialect.seconds_since("p.regular_retry_at")},
+            {dialect.seconds_since("p.conflicting_since")}
+        """
 
     def renew(self, connection: Connection, hashes: Collection[int]) -> tuple[set[int], set[int]]:
         """Extend the leases of these claims. Return the hashes of the renewed ones, and of those that were lost."""
@@ -347,23 +426,13 @@ def read_clock(connection: Connection) -> object:
 
 def _select_has_successor(connection: Connection) -> str:
     """Return a subquery that is NULL if the parked event ``p`` is the last one of its hold."""
-    return (
-        f"(SELECT n.key_position FROM pillarbox_inbox_parked AS n{dialect_of(connection).force_index()}"
-        " WHERE n.key_hash = p.key_hash AND n.consumer = p.consumer AND n.key_position > p.key_position"
-        " ORDER BY n.key_hash, n.consumer, n.key_position LIMIT 1)"
-    )
-
-
-def _has_not_failed_since(connection: Connection) -> str:
-    """Return a condition that excludes the holds whose first event has failed since the time in its parameter."""
-    dialect = dialect_of(connection)
-    has_failed = (
-        f"SELECT p.attempts > 0 AND p.failed_at BETWEEN ? AND {dialect.now_plus('1')}"
-        f" FROM pillarbox_inbox_parked AS p{dialect.force_index()}"
-        " WHERE p.key_hash = pillarbox_inbox_hold.key_hash AND p.consumer = pillarbox_inbox_hold.consumer"
-        " ORDER BY p.key_hash, p.consumer, p.key_position LIMIT 1"
-    )
-    return f"({has_failed}) IS NOT TRUE"
+    return f"""(
+        SELECT n.key_position
+        FROM pillarbox_inbox_parked AS n{dialect_of(connection).force_index()}
+        WHERE n.key_hash = p.key_hash AND n.consumer = p.consumer AND n.key_position > p.key_position
+        ORDER BY n.key_hash, n.consumer, n.key_position
+        LIMIT 1
+    )"""
 
 
 def find_holds_and_pauses(
@@ -374,18 +443,25 @@ def find_holds_and_pauses(
     Returns:
         For each consumer, whether it has a hold that is not behind a dead letter. Then whether any of them is paused.
     """
-    select = f"SELECT 1 FROM pillarbox_inbox_hold{dialect_of(connection).force_index('pillarbox_inbox_hold_due')}"
-    columns = ", ".join(
-        f"EXISTS ({select} WHERE consumer = ? AND is_retry IN (false, true) AND due_at IS NOT NULL"
-        f" AND source IN ({placeholders(sources)}))"
-        for _, sources in consumers
-    )
-    parameters = [value for name, sources in consumers for value in (name, *sources)]
+    dialect = dialect_of(connection)
+    hold_columns = []
+    parameters: list[str] = []
+    for name, sources in consumers:
+        hold_columns.append(f"""EXISTS (
+            SELECT 1
+            FROM pillarbox_inbox_hold{dialect.force_index(_DUE_INDEX)}
+            WHERE consumer = ? AND is_retry IN (false, true) AND due_at IS NOT NULL
+                AND source IN ({placeholders(sources)})
+        )""")
+        parameters += (name, *sources)
 
     pause_keys = [pauses.derive_key(name) for name, _ in consumers]
-    pause_column = f"EXISTS (SELECT 1 FROM pillarbox_inbox_audit WHERE action_id IN ({placeholders(pause_keys)}))"
-
-    *has_holds, is_any_paused = execute(connection, f"SELECT {columns}, {pause_column}", *parameters, *pause_keys).one()
+    sql = f"""
+        SELECT
+            {", ".join(hold_columns)},
+            EXISTS (SELECT 1 FROM pillarbox_inbox_audit WHERE action_id IN ({placeholders(pause_keys)}))
+    """
+    *has_holds, is_any_paused = execute(connection, sql, *parameters, *pause_keys).one()
     return [*map(bool, has_holds)], bool(is_any_paused)
 
 

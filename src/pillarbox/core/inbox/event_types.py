@@ -1,4 +1,7 @@
-"""Read and write the event types that a consumer has had a handler for, is waiting for, or has dropped."""
+"""Read and write the event types that a consumer has had a handler for, is waiting for, or has dropped.
+
+The row of a dropped type has ``NOT had_handler AND missing_since IS NULL``.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +19,6 @@ MAX_TYPES: Final = 1_000
 
 OTHER_TYPES: Final = "(other types)"
 
-_WAS_DROPPED: Final = "NOT had_handler AND missing_since IS NULL"
-
 
 class TypeRecord(NamedTuple):
     """Whether a process has ever had a handler for a type, and for how many seconds a handler has been missing."""
@@ -28,9 +29,12 @@ class TypeRecord(NamedTuple):
 
 def read(connection: Connection, consumer: str, name: str) -> TypeRecord | None:
     """Return None if the consumer has never handled the type or waited for it."""
-    columns = f"had_handler, {clock.age(connection, 'missing_since')}"
-    sql = f"SELECT {columns} FROM pillarbox_inbox_event_type WHERE consumer = ? AND event_type = ?"
-    row = execute(connection, f"{sql} AND NOT ({_WAS_DROPPED})", consumer, name).first()
+    sql = f"""
+        SELECT had_handler, {clock.age(connection, "missing_since")}
+        FROM pillarbox_inbox_event_type
+        WHERE consumer = ? AND event_type = ? AND NOT (NOT had_handler AND missing_since IS NULL)
+    """
+    row = execute(connection, sql, consumer, name).first()
     return None if row is None else TypeRecord(bool(row[0]), None if row[1] is None else max(0.0, float(row[1])))
 
 
@@ -42,10 +46,13 @@ def read_handled(connection: Connection, consumer: str) -> set[str]:
 def read_dropped(connection: Connection, consumers: Iterable[str]) -> dict[str, list[str]]:
     """Return the types that each consumer has dropped without ignoring them, and has not had a handler for since."""
     dropped: dict[str, list[str]] = {consumer: [] for consumer in consumers}
-    sql = (
-        f"SELECT consumer, event_type FROM pillarbox_inbox_event_type WHERE consumer IN ({placeholders(dropped)})"
-        f" AND {_WAS_DROPPED} ORDER BY consumer, event_type LIMIT {MAX_TYPES * len(dropped)}"
-    )
+    sql = f"""
+        SELECT consumer, event_type
+        FROM pillarbox_inbox_event_type
+        WHERE consumer IN ({placeholders(dropped)}) AND NOT had_handler AND missing_since IS NULL
+        ORDER BY consumer, event_type
+        LIMIT {MAX_TYPES * len(dropped)}
+    """
     for consumer, name in execute(connection, sql, *dropped):
         dropped[consumer].append(name)
     return dropped
@@ -55,12 +62,18 @@ def record_handlers(
     connection: Connection, consumer: str, types: Iterable[str], can_handle: Callable[[str], bool]
 ) -> None:
     """Record a process's types, and end the wait for the types and tasks that it can handle."""
-    sql = "SELECT event_type, had_handler AND missing_since IS NULL FROM pillarbox_inbox_event_type WHERE consumer = ?"
+    sql = """
+        SELECT event_type, had_handler AND missing_since IS NULL
+        FROM pillarbox_inbox_event_type
+        WHERE consumer = ?
+    """
     is_recorded = dict(execute(connection, sql, consumer).all())
-    sql = (
-        "UPDATE pillarbox_inbox_event_type SET had_handler = ?, missing_since = NULL WHERE consumer = ?"
-        " AND event_type = ?"
-    )
+
+    sql = """
+        UPDATE pillarbox_inbox_event_type
+        SET had_handler = ?, missing_since = NULL
+        WHERE consumer = ? AND event_type = ?
+    """
     for name in sorted({*types, *is_recorded}):
         if not is_recorded.get(name) and can_handle(name):
             _ensure_row(connection, consumer, name)
@@ -74,10 +87,11 @@ def record_missing(connection: Connection, consumer: str, name: str) -> float:
         name = OTHER_TYPES
 
     _ensure_row(connection, consumer, name)
-    sql = (
-        f"UPDATE pillarbox_inbox_event_type SET missing_since = {clock.now(connection)}"
-        " WHERE consumer = ? AND event_type = ? AND missing_since IS NULL"
-    )
+    sql = f"""
+        UPDATE pillarbox_inbox_event_type
+        SET missing_since = {clock.now(connection)}
+        WHERE consumer = ? AND event_type = ? AND missing_since IS NULL
+    """
     execute(connection, sql, consumer, name)
     record = read(connection, consumer, name)
     return (record.missing_seconds or 0.0) if record else 0.0
@@ -85,17 +99,28 @@ def record_missing(connection: Connection, consumer: str, name: str) -> float:
 
 def record_dropped(connection: Connection, consumer: str, name: str) -> None:
     """Record a type for `read_dropped`, unless `MAX_TYPES` are recorded."""
-    count = f"SELECT COUNT(*) FROM pillarbox_inbox_event_type WHERE consumer = ? AND {_WAS_DROPPED}"
+    count = """
+        SELECT COUNT(*)
+        FROM pillarbox_inbox_event_type
+        WHERE consumer = ? AND NOT had_handler AND missing_since IS NULL
+    """
     if execute(connection, count, consumer).scalar_one() < MAX_TYPES:
         _ensure_row(connection, consumer, name)
 
 
 def delete_dropped(connection: Connection, consumer: str, names: Iterable[str]) -> None:
-    sql = f"DELETE FROM pillarbox_inbox_event_type WHERE consumer = ? AND event_type = ? AND {_WAS_DROPPED}"
+    sql = """
+        DELETE FROM pillarbox_inbox_event_type
+        WHERE consumer = ? AND event_type = ? AND NOT had_handler AND missing_since IS NULL
+    """
     for name in names:
         execute(connection, sql, consumer, name)
 
 
 def _ensure_row(connection: Connection, consumer: str, name: str) -> None:
-    sql = "INSERT INTO pillarbox_inbox_event_type (consumer, event_type, had_handler) VALUES (?, ?, ?)"
-    execute(connection, sql + dialect_of(connection).on_conflict_ignore("event_type"), consumer, name, False)
+    sql = f"""
+        INSERT INTO pillarbox_inbox_event_type (consumer, event_type, had_handler)
+        VALUES (?, ?, ?)
+        {dialect_of(connection).on_conflict_ignore("event_type")}
+    """
+    execute(connection, sql, consumer, name, False)

@@ -25,33 +25,40 @@ class LeaseOwner(NamedTuple):
 
     def find_taken(self, connection: Connection) -> set[str]:
         """Return the queues that other processes have leased."""
-        is_leased = clock.is_leased(connection, "leased_until")
-        sql = f"SELECT queue FROM pillarbox_inbox_lease WHERE consumer = ? AND claim <> ? AND {is_leased}"
+        sql = f"""
+            SELECT queue
+            FROM pillarbox_inbox_lease
+            WHERE consumer = ? AND claim <> ? AND {clock.is_leased(connection, "leased_until")}
+        """
         return set(execute(connection, sql, self.consumer, self.token).scalars())
 
     def acquire(self, connection: Connection, queues: Collection[str]) -> set[str]:
         """Take or renew the leases that no other process holds, and return their queues."""
         if self._update(connection, queues) == len(queues):
             return set(queues)
-        columns = "consumer, queue, claim, leased_until, lease_ms"
-        ignore = dialect_of(connection).on_conflict_ignore
-        insert = f"INSERT INTO pillarbox_inbox_lease ({columns}) VALUES (?, ?, '', '{NEVER}', 0){ignore('queue')}"
+
+        insert = f"""
+            INSERT INTO pillarbox_inbox_lease (consumer, queue, claim, leased_until, lease_ms)
+            VALUES (?, ?, '', '{NEVER}', 0)
+            {dialect_of(connection).on_conflict_ignore("queue")}
+        """
         for queue in queues:
             execute(connection, insert, self.consumer, queue)
         return {queue for queue in sorted(queues) if self._update(connection, [queue])}
 
     def release(self, connection: Connection, queues: Collection[str]) -> None:
-        sql = (
-            f"DELETE FROM pillarbox_inbox_lease WHERE consumer = ? AND claim = ? AND queue IN ({placeholders(queues)})"
-        )
+        sql = f"""
+            DELETE FROM pillarbox_inbox_lease
+            WHERE consumer = ? AND claim = ? AND queue IN ({placeholders(queues)})
+        """
         execute(connection, sql, self.consumer, self.token, *queues)
 
     def _update(self, connection: Connection, queues: Collection[str]) -> int:
-        until = clock.after(connection, str(self.seconds))
-        sql = (
-            f"UPDATE pillarbox_inbox_lease SET claim = ?, lease_ms = ?, leased_until = {until}"
-            f" WHERE consumer = ? AND queue IN ({placeholders(queues)})"
-            f" AND (claim = ? OR NOT {clock.is_leased(connection, 'leased_until')})"
-        )
+        sql = f"""
+            UPDATE pillarbox_inbox_lease
+            SET claim = ?, lease_ms = ?, leased_until = {clock.after(connection, str(self.seconds))}
+            WHERE consumer = ? AND queue IN ({placeholders(queues)})
+                AND (claim = ? OR NOT {clock.is_leased(connection, "leased_until")})
+        """
         milliseconds = round(self.seconds * 1000)
         return int(execute(connection, sql, self.token, milliseconds, self.consumer, *queues, self.token).rowcount)

@@ -43,10 +43,12 @@ def record(connection: Connection, consumer: str, source: str, description: str)
     now = clock.now(connection)
     description = sanitize_text(description)
     entry_id = sha256(f"{consumer}\0{source}\0{clock.read(connection):%Y%m%d%H%M}".encode()).hexdigest()
-    sql = (
-        "INSERT INTO pillarbox_inbox_audit (action_id, action, outcome, acted_at, acted_by, subject, reason, detail)"
-        f" VALUES (?, 'gap', 'open', {now}, ?, ?, ?, ?)"
-    ) + dialect_of(connection).on_conflict_update(connection, "action_id", ("outcome", "acted_at", "detail"))
+
+    sql = f"""
+        INSERT INTO pillarbox_inbox_audit (action_id, action, outcome, acted_at, acted_by, subject, reason, detail)
+        VALUES (?, 'gap', 'open', {now}, ?, ?, ?, ?)
+        {dialect_of(connection).on_conflict_update(connection, "action_id", ("outcome", "acted_at", "detail"))}
+    """
     execute(connection, sql, entry_id, consumer, source, description, description)
 
 
@@ -75,12 +77,16 @@ def read_positions(connection: Connection, consumer: str, source: str) -> dict[s
 
 def advance(connection: Connection, consumer: str, source: str, positions: Mapping[str, int]) -> None:
     """Store the positions that are new or higher. The rows are sorted, so that two processes cannot deadlock."""
-    insert = "INSERT INTO pillarbox_inbox_subscription (next_offset, consumer, source, log_name) VALUES (?, ?, ?, ?)"
-    insert += dialect_of(connection).on_conflict_ignore("source")
-    update = (
-        "UPDATE pillarbox_inbox_subscription SET next_offset = ?"
-        " WHERE consumer = ? AND source = ? AND log_name = ? AND next_offset < ?"
-    )
+    insert = f"""
+        INSERT INTO pillarbox_inbox_subscription (next_offset, consumer, source, log_name)
+        VALUES (?, ?, ?, ?)
+        {dialect_of(connection).on_conflict_ignore("source")}
+    """
+    update = """
+        UPDATE pillarbox_inbox_subscription
+        SET next_offset = ?
+        WHERE consumer = ? AND source = ? AND log_name = ? AND next_offset < ?
+    """
     for log, position in sorted(positions.items()):
         execute(connection, insert, position, consumer, source, log)
         execute(connection, update, position, consumer, source, log, position)

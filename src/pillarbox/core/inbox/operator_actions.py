@@ -9,7 +9,6 @@ from sqlalchemy import Connection
 
 from pillarbox.core.inbox.deduplication_sql import delete_records, find_unfinished, insert_records
 from pillarbox.core.inbox.parking import (
-    ONE_EVENT,
     STATES,
     Hold,
     Schedule,
@@ -61,21 +60,11 @@ def act(connection: Connection, consumer: str, event_ids: Sequence[str], action:
         delete_events(connection, consumer, ids)
 
     for row in rows:
-        sql = (
-            "INSERT INTO pillarbox_inbox_repair (consumer, event_id, action, acted_at, acted_by, reason,"
-            f" attempts, error) VALUES (?, ?, ?, {dialect_of(connection).now}, ?, ?, ?, ?)"
-        )
-        error = "" if action == "erase" else row.error
-        execute(connection, sql, consumer, row.event_id, action, by.name, sanitize_text(by.reason), row.attempts, error)
+        _record_repair(connection, consumer, row, action, by)
         if action == "replay":
-            values = "state = 'RETRY', attempts = 0, conflicting_since = NULL"
-            sql = f"UPDATE pillarbox_inbox_parked SET {values} WHERE {ONE_EVENT}"
-            execute(connection, sql, row.event_id, consumer)
+            _reset_attempts(connection, consumer, row.event_id)
         elif action == "release":
-            own_hash = hash_event_id(row.event_id)
-            insert_holds(connection, consumer, {own_hash: (row.source, Schedule(None))})
-            sql = f"UPDATE pillarbox_inbox_parked SET key_hash = {own_hash:d} WHERE {ONE_EVENT}"
-            execute(connection, sql, row.event_id, consumer)
+            _move_to_own_hold(connection, consumer, row)
 
     if action == "replay":
         _queue_unparsed(connection, consumer, rows)
@@ -91,14 +80,50 @@ def act(connection: Connection, consumer: str, event_ids: Sequence[str], action:
     return ids
 
 
+def _record_repair(connection: Connection, consumer: str, row: Any, action: Action, by: Operator) -> None:
+    sql = f"""
+        INSERT INTO pillarbox_inbox_repair (consumer, event_id, action, acted_at, acted_by, reason, attempts, error)
+        VALUES (?, ?, ?, {dialect_of(connection).now}, ?, ?, ?, ?)
+    """
+    error = "" if action == "erase" else row.error
+    execute(connection, sql, consumer, row.event_id, action, by.name, sanitize_text(by.reason), row.attempts, error)
+
+
+def _reset_attempts(connection: Connection, consumer: str, event_id: str) -> None:
+    sql = """
+        UPDATE pillarbox_inbox_parked
+        SET state = 'RETRY', attempts = 0, conflicting_since = NULL
+        WHERE event_id = ? AND consumer = ?
+    """
+    execute(connection, sql, event_id, consumer)
+
+
+def _move_to_own_hold(connection: Connection, consumer: str, row: Any) -> None:
+    own_hash = hash_event_id(row.event_id)
+    insert_holds(connection, consumer, {own_hash: (row.source, Schedule(delay=None))})
+    sql = f"""
+        UPDATE pillarbox_inbox_parked
+        SET key_hash = {own_hash:d}
+        WHERE event_id = ? AND consumer = ?
+    """
+    execute(connection, sql, row.event_id, consumer)
+
+
 def _queue_unparsed(connection: Connection, consumer: str, rows: Sequence[Any]) -> None:
     """Move each source's unparsed messages to one hold, in the order of their arrival. Their keys are not known yet."""
     for row in rows:
-        if is_unparsed(headers := decode_json(row.headers)):
-            key_hash = hash_event_id(f"\0unparsed {row.source}")
-            insert_holds(connection, consumer, {key_hash: (row.source, Schedule())})
-            values = f"state = 'HELD', key_hash = {key_hash:d}, key_position = {int(headers[UNPARSED_AT]):d}"
-            execute(connection, f"UPDATE pillarbox_inbox_parked SET {values} WHERE {ONE_EVENT}", row.event_id, consumer)
+        headers = decode_json(row.headers)
+        if not is_unparsed(headers):
+            continue
+
+        key_hash = hash_event_id(f"\0unparsed {row.source}")
+        insert_holds(connection, consumer, {key_hash: (row.source, Schedule())})
+        sql = f"""
+            UPDATE pillarbox_inbox_parked
+            SET state = 'HELD', key_hash = {key_hash:d}, key_position = {int(headers[UNPARSED_AT]):d}
+            WHERE event_id = ? AND consumer = ?
+        """
+        execute(connection, sql, row.event_id, consumer)
 
 
 def _lock_events(
@@ -108,10 +133,12 @@ def _lock_events(
     if not event_ids:
         return {}, []
 
-    sql = (
-        "SELECT key_hash, event_id, source, state, attempts, error, cause, headers FROM pillarbox_inbox_parked"
-        f" WHERE event_id IN ({placeholders(event_ids)}) AND consumer = ? LIMIT {len(event_ids)}"
-    )
+    sql = f"""
+        SELECT key_hash, event_id, source, state, attempts, error, cause, headers
+        FROM pillarbox_inbox_parked
+        WHERE event_id IN ({placeholders(event_ids)}) AND consumer = ?
+        LIMIT {len(event_ids)}
+    """
     holds: dict[int, Hold] = {}
     for _ in range(3):  # An event can move once, to a hold of its own. The third read confirms that.
         rows = execute(connection, sql, *event_ids, consumer).all()

@@ -17,7 +17,7 @@ see the changes of the transaction that had the lock before. Handlers never lock
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from hashlib import sha256
 from math import inf
 from types import MappingProxyType
@@ -44,7 +44,6 @@ STATEMENT_BYTES: Final = 400_000
 
 _EVENTS_PER_INSERT: Final = 100
 _MAX_NAME_LENGTH: Final = 255
-ONE_EVENT: Final = "event_id = ? AND consumer = ?"
 
 
 def hash_key(source: str, key: str) -> int:
@@ -68,9 +67,7 @@ _COLUMN_TYPES: Final = {
 }
 """The columns that `_to_row` fills, in any order, with the types as which PostgreSQL reads them from JSON."""
 _EVENT_COLUMNS: Final = ", ".join(_COLUMN_TYPES)
-_INSERT_EVENTS: Final = f"INSERT INTO pillarbox_inbox_parked (key_position, parked_at, failed_at, {_EVENT_COLUMNS})"
-_JSON_RECORDS: Final = "json_to_recordset(CAST(CAST(? AS text) AS json)) AS v"
-"""On PostgreSQL, all rows are one parameter. psycopg would spend more time on placeholders than on everything else."""
+_TYPED_EVENT_COLUMNS: Final = ", ".join(f"{column} {type_name}" for column, type_name in _COLUMN_TYPES.items())
 
 
 class Failure(NamedTuple):
@@ -212,17 +209,24 @@ def insert_holds(
 ) -> None:
     """Create the missing holds, each with its source and schedule, and lock the existing ones in sorted order."""
     dialect = dialect_of(connection)
-    columns = "key_hash, consumer, source, claim, missing_handler, is_retry, due_at, crashes, since, scheduled_at"
-    insert = f"INSERT INTO pillarbox_inbox_hold ({columns}, is_shared)"
-    new_values = f"0, {dialect.now}, {dialect.now}, {is_shared}"
-    lock = dialect.on_conflict_update(connection, "key_hash, consumer", ["is_shared" if is_shared else "source"])
+    # Updating an existing hold locks it.
+    updated_column = "is_shared" if is_shared else "source"
+    on_conflict_update = dialect.on_conflict_update(connection, "key_hash, consumer", [updated_column])
+
     if dialect is POSTGRES:
         records = [{"key_hash": key, "source": holds[key][0], **holds[key][1]._asdict()} for key in sorted(holds)]
-        sql = (
-            f"{insert} SELECT key_hash, CAST(? AS varchar), source, claim, missing_handler, is_retry IS TRUE,"
-            f" {dialect.now_plus('delay')}, {new_values} FROM {_JSON_RECORDS}"
-            f"(key_hash bigint, source text, claim text, missing_handler text, is_retry bool, delay float8){lock}"
-        )
+        sql = f"""
+            INSERT INTO pillarbox_inbox_hold (
+                key_hash, consumer, source, claim, missing_handler, is_retry,
+                due_at, crashes, since, scheduled_at, is_shared
+            )
+            SELECT
+                key_hash, CAST(? AS varchar), source, claim, missing_handler, is_retry IS TRUE,
+                {dialect.now_plus("delay")}, 0, {dialect.now}, {dialect.now}, {is_shared}
+            FROM json_to_recordset(CAST(CAST(? AS text) AS json))
+                AS v(key_hash bigint, source text, claim text, missing_handler text, is_retry bool, delay float8)
+            {on_conflict_update}
+        """
         execute(connection, sql, consumer, _to_json(records))
         return
 
@@ -231,23 +235,40 @@ def insert_holds(
         parameters = list[object]()
         for key_hash in hashes:
             source, schedule = holds[key_hash]
-            rows.append(f"({key_hash:d}, ?, ?, ?, ?, ?, {_due_sql(connection, schedule.delay)}, {new_values})")
+            due_at = _due_sql(connection, schedule.delay)
+            rows.append(f"({key_hash:d}, ?, ?, ?, ?, ?, {due_at}, 0, {dialect.now}, {dialect.now}, {is_shared})")
             parameters += (consumer, source, schedule.claim, schedule.missing_handler, bool(schedule.is_retry))
 
-        execute(connection, f"{insert} VALUES {', '.join(rows)}{lock}", *parameters)
+        sql = f"""
+            INSERT INTO pillarbox_inbox_hold (
+                key_hash, consumer, source, claim, missing_handler, is_retry,
+                due_at, crashes, since, scheduled_at, is_shared
+            )
+            VALUES {", ".join(rows)}
+            {on_conflict_update}
+        """
+        execute(connection, sql, *parameters)
 
 
 def _find_known(connection: Connection, consumer: str, event_ids: Sequence[str]) -> tuple[set[str], set[str], set[str]]:
     """Return the IDs that are parked, applied or erased, then only the erased ones, and then the unfinished ones."""
     found: dict[str, set[str]] = {"known": set(), "erased": set(), "unfinished": set()}
     for ids in chunked(event_ids, ROWS_PER_STATEMENT):
-        matches = f"event_id IN ({placeholders(ids)})"
-        sql = (
-            "SELECT event_id, CASE WHEN applied_at IS NULL THEN 'unfinished' ELSE 'known' END"
-            f" FROM pillarbox_inbox_event WHERE consumer = ? AND {matches}"
-            f" UNION ALL SELECT event_id, 'known' FROM pillarbox_inbox_parked WHERE consumer = ? AND {matches}"
-            f" UNION ALL SELECT event_id, 'erased' FROM pillarbox_inbox_erasure WHERE {matches} LIMIT {3 * len(ids)}"
-        )
+        id_list = placeholders(ids)
+        sql = f"""
+            SELECT event_id, CASE WHEN applied_at IS NULL THEN 'unfinished' ELSE 'known' END
+            FROM pillarbox_inbox_event
+            WHERE consumer = ? AND event_id IN ({id_list})
+            UNION ALL
+            SELECT event_id, 'known'
+            FROM pillarbox_inbox_parked
+            WHERE consumer = ? AND event_id IN ({id_list})
+            UNION ALL
+            SELECT event_id, 'erased'
+            FROM pillarbox_inbox_erasure
+            WHERE event_id IN ({id_list})
+            LIMIT {3 * len(ids)}
+        """
         for event_id, kind in execute(connection, sql, consumer, *ids, consumer, *ids, *ids):
             found[kind].add(event_id)
 
@@ -258,7 +279,12 @@ def find_erased(connection: Connection, event_ids: Sequence[str]) -> list[str]:
     """Return the IDs that are in ``pillarbox_inbox_erasure``."""
     erased_ids: list[str] = []
     for ids in chunked(event_ids, ROWS_PER_STATEMENT):
-        sql = f"SELECT event_id FROM pillarbox_inbox_erasure WHERE event_id IN ({placeholders(ids)}) LIMIT {len(ids)}"
+        sql = f"""
+            SELECT event_id
+            FROM pillarbox_inbox_erasure
+            WHERE event_id IN ({placeholders(ids)})
+            LIMIT {len(ids)}
+        """
         erased_ids += execute(connection, sql, *ids).scalars()
     return erased_ids
 
@@ -271,11 +297,17 @@ def _insert_events(
     markers = ", ".join("UNHEX(?)" if as_hex and column == "payload" else "?" for column in _COLUMN_TYPES)
     rows = [(position, _to_row(consumer, event, ascii_only, as_hex=as_hex)) for event, position in events]
     for chunk in chunked_by_weight(rows, _EVENTS_PER_INSERT, lambda item: _size_of(item[1]), STATEMENT_BYTES):
-        values = ", ".join(
-            f"({position:d}, {now}, {'NULL' if row['state'] == 'HELD' else now}, {markers})" for position, row in chunk
-        )
+        values = []
+        for position, row in chunk:
+            failed_at = "NULL" if row["state"] == "HELD" else now
+            values.append(f"({position:d}, {now}, {failed_at}, {markers})")
+
+        sql = f"""
+            INSERT INTO pillarbox_inbox_parked (key_position, parked_at, failed_at, {_EVENT_COLUMNS})
+            VALUES {", ".join(values)}
+        """
         parameters = [row[column] for _, row in chunk for column in _COLUMN_TYPES]
-        execute(connection, f"{_INSERT_EVENTS} VALUES {values}", *parameters)
+        execute(connection, sql, *parameters)
 
 
 def _insert_unknown_events(
@@ -286,16 +318,26 @@ def _insert_unknown_events(
     This must not be the statement that locks the holds, whose snapshot would miss the commit that it has waited for.
     """
     values = ", ".join("decode(payload, 'hex')" if column == "payload" else column for column in _COLUMN_TYPES)
-    sql = (
-        f"{_INSERT_EVENTS} SELECT 1 + COALESCE((SELECT MAX(key_position) FROM pillarbox_inbox_parked p"
-        " WHERE p.key_hash = v.key_hash AND p.consumer = v.consumer), 0),"
-        f" clock_timestamp(), CASE WHEN state <> 'HELD' THEN clock_timestamp() END, {values}"
-        f" FROM {_JSON_RECORDS}({', '.join(map(' '.join, _COLUMN_TYPES.items()))}) WHERE COALESCE("
-        "(SELECT 1 FROM pillarbox_inbox_event e WHERE e.consumer = v.consumer AND e.event_id = v.event_id),"
-        " (SELECT 1 FROM pillarbox_inbox_parked p WHERE p.consumer = v.consumer AND p.event_id = v.event_id),"
-        " (SELECT 1 FROM pillarbox_inbox_erasure e WHERE e.event_id = v.event_id LIMIT 1)) IS NULL"
-        " RETURNING event_id, key_position"
-    )
+    sql = f"""
+        INSERT INTO pillarbox_inbox_parked (key_position, parked_at, failed_at, {_EVENT_COLUMNS})
+        SELECT
+            1 + COALESCE((
+                SELECT MAX(key_position)
+                FROM pillarbox_inbox_parked p
+                WHERE p.key_hash = v.key_hash AND p.consumer = v.consumer
+            ), 0),
+            clock_timestamp(),
+            CASE WHEN state <> 'HELD' THEN clock_timestamp() END,
+            {values}
+        FROM json_to_recordset(CAST(CAST(? AS text) AS json)) AS v({_TYPED_EVENT_COLUMNS})
+        WHERE COALESCE(
+            (SELECT 1 FROM pillarbox_inbox_event e WHERE e.consumer = v.consumer AND e.event_id = v.event_id),
+            (SELECT 1 FROM pillarbox_inbox_parked p WHERE p.consumer = v.consumer AND p.event_id = v.event_id),
+            (SELECT 1 FROM pillarbox_inbox_erasure e WHERE e.event_id = v.event_id LIMIT 1)
+        ) IS NULL
+        RETURNING event_id, key_position
+    """
+
     result = ParkResult(set(), set())
     rows = [_to_row(consumer, event, ascii_only, as_hex=True) for event in events]
     for chunk in chunked_by_weight(rows, ROWS_PER_STATEMENT, _size_of, STATEMENT_BYTES):
@@ -348,6 +390,7 @@ def _size_of(row: Mapping[str, Any]) -> int:
 
 
 def _to_json(records: Sequence[object]) -> str:
+    """Encode rows as one parameter. psycopg would spend more time on placeholders than on everything else."""
     return msgspec.json.encode(records).decode()
 
 
@@ -359,21 +402,22 @@ def record_failure(
     An event that no longer holds its key moves to a hold of its own. The caller must then advance the old hold.
     """
     new_hash = key_hash if failure.holds_key else hash_event_id(event_id)
-    rows = execute(
-        connection, f"SELECT source FROM pillarbox_inbox_parked WHERE {ONE_EVENT} LIMIT 1", event_id, consumer
-    )
-    if (source := rows.scalar()) is None:
+    sql = "SELECT source FROM pillarbox_inbox_parked WHERE event_id = ? AND consumer = ? LIMIT 1"
+    source = execute(connection, sql, event_id, consumer).scalar()
+    if source is None:
         return False
     if new_hash != key_hash:
         insert_holds(connection, consumer, {new_hash: (source, Schedule.after(failure))})
 
     now = dialect_of(connection).now
     conflicting_since = f"COALESCE(conflicting_since, {now})" if failure.is_conflict else "NULL"
-    sql = (
-        f"UPDATE pillarbox_inbox_parked SET key_hash = {new_hash:d}, state = '{failure.state}', cause = ?, error = ?,"
-        f" traceback = ?, attempts = {min(failure.attempts, MAX_ATTEMPTS):d}, failed_at = {now}, fingerprint = ?,"
-        f" min_delay = ?, regular_retry_at = NULL, conflicting_since = {conflicting_since} WHERE {ONE_EVENT}"
-    )
+    sql = f"""
+        UPDATE pillarbox_inbox_parked
+        SET key_hash = {new_hash:d}, state = '{failure.state}', cause = ?, error = ?, traceback = ?,
+            attempts = {min(failure.attempts, MAX_ATTEMPTS):d}, failed_at = {now}, fingerprint = ?, min_delay = ?,
+            regular_retry_at = NULL, conflicting_since = {conflicting_since}
+        WHERE event_id = ? AND consumer = ?
+    """
     errors = _format_errors(failure, ascii_only)
     execute(connection, sql, *errors, failure.fingerprint, failure.min_delay, event_id, consumer)
     return True
@@ -403,15 +447,32 @@ class Hold(NamedTuple):
 
 def find_holds(connection: Connection, consumer: str, hashes: Collection[int]) -> set[int]:
     """Return the hashes that have a hold. This neither takes nor waits for a lock."""
-    sql = f"SELECT key_hash FROM {hold_table(connection)} WHERE {match_holds(connection, hashes)} LIMIT {len(hashes)}"
-    return set(execute(connection, sql, consumer).scalars()) if hashes else set()
+    if not hashes:
+        return set()
+
+    dialect = dialect_of(connection)
+    sql = f"""
+        SELECT key_hash
+        FROM pillarbox_inbox_hold{dialect.force_index()}
+        WHERE {dialect.id_in(hashes, "key_hash")} AND consumer = ?
+        LIMIT {len(hashes)}
+    """
+    return set(execute(connection, sql, consumer).scalars())
 
 
 def find_shared_holds(connection: Connection, consumer: str, hashes: Collection[int]) -> set[int]:
     """Return the hashes whose hold satisfies `match_shared`."""
-    condition = f"{match_holds(connection, hashes)} AND {match_shared(connection)}"
-    sql = f"SELECT key_hash FROM {hold_table(connection)} WHERE {condition} LIMIT {len(hashes)}"
-    return set(execute(connection, sql, consumer).scalars()) if hashes else set()
+    if not hashes:
+        return set()
+
+    dialect = dialect_of(connection)
+    sql = f"""
+        SELECT key_hash
+        FROM pillarbox_inbox_hold{dialect.force_index()}
+        WHERE {dialect.id_in(hashes, "key_hash")} AND consumer = ? AND {match_shared(connection)}
+        LIMIT {len(hashes)}
+    """
+    return set(execute(connection, sql, consumer).scalars())
 
 
 def lock_holds(
@@ -422,11 +483,14 @@ def lock_holds(
         return {}
 
     dialect = dialect_of(connection)
-    sql = (
-        f"SELECT key_hash, claim, crashes, missing_handler, {dialect.seconds_since('due_at')}, scheduled_at"
-        f" FROM {hold_table(connection)} WHERE {match_holds(connection, hashes)}"
-        f" ORDER BY key_hash LIMIT {len(hashes)}{dialect.for_update(skip_locked=skip_locked)}"
-    )
+    sql = f"""
+        SELECT key_hash, claim, crashes, missing_handler, {dialect.seconds_since("due_at")}, scheduled_at
+        FROM pillarbox_inbox_hold{dialect.force_index()}
+        WHERE {dialect.id_in(hashes, "key_hash")} AND consumer = ?
+        ORDER BY key_hash
+        LIMIT {len(hashes)}
+        {dialect.for_update(skip_locked=skip_locked)}
+    """
     return {
         key_hash: Hold(key_hash, claim, crashes, missing_handler, None if overdue is None else -float(overdue), at)
         for key_hash, claim, crashes, missing_handler, overdue, at in execute(connection, sql, consumer)
@@ -443,14 +507,18 @@ def schedule_holds(
     connection: Connection, consumer: str, hashes: Collection[int], schedule: Schedule, *, crashes: str = "0"
 ) -> None:
     """Update locked holds. ``crashes`` is a SQL expression."""
-    if hashes:
-        retry_sql = "is_retry" if schedule.is_retry is None else str(schedule.is_retry)
-        sql = (
-            f"UPDATE {hold_table(connection)} SET due_at = {_due_sql(connection, schedule.delay)}, claim = ?,"
-            f" missing_handler = ?, crashes = {crashes}, scheduled_at = {dialect_of(connection).now},"
-            f" is_retry = {retry_sql} WHERE {match_holds(connection, hashes)}"
-        )
-        execute(connection, sql, schedule.claim, schedule.missing_handler, consumer)
+    if not hashes:
+        return
+
+    dialect = dialect_of(connection)
+    retry_sql = "is_retry" if schedule.is_retry is None else str(schedule.is_retry)
+    sql = f"""
+        UPDATE pillarbox_inbox_hold{dialect.force_index()}
+        SET due_at = {_due_sql(connection, schedule.delay)}, claim = ?, missing_handler = ?, crashes = {crashes},
+            scheduled_at = {dialect.now}, is_retry = {retry_sql}
+        WHERE {dialect.id_in(hashes, "key_hash")} AND consumer = ?
+    """
+    execute(connection, sql, schedule.claim, schedule.missing_handler, consumer)
 
 
 def advance_holds(
@@ -486,21 +554,29 @@ def read_first_events(
 ) -> dict[int, Sequence[Any]]:
     """Return ``columns`` of each hold's first event. The alias of ``pillarbox_inbox_parked`` is ``p``."""
     if hashes and dialect_of(connection) is POSTGRES:  # With keys combined by OR, it would read all parked events.
-        sql = (
-            "SELECT v.key_hash, head.* FROM unnest(CAST(? AS bigint[])) AS v(key_hash) CROSS JOIN LATERAL"
-            f" (SELECT {columns} FROM pillarbox_inbox_parked AS p WHERE p.key_hash = v.key_hash AND p.consumer = ?"
-            " ORDER BY p.key_position LIMIT 1) AS head"
-        )
+        sql = f"""
+            SELECT v.key_hash, head.*
+            FROM unnest(CAST(? AS bigint[])) AS v(key_hash)
+            CROSS JOIN LATERAL (
+                SELECT {columns}
+                FROM pillarbox_inbox_parked AS p
+                WHERE p.key_hash = v.key_hash AND p.consumer = ?
+                ORDER BY p.key_position
+                LIMIT 1
+            ) AS head
+        """
         return {row[0]: row[1:] for row in execute(connection, sql, [*hashes], consumer)}
 
     positions = read_positions(connection, consumer, hashes, "ASC")
     rows: dict[int, Sequence[Any]] = {}
     for chunk in chunked([*positions.items()], _EVENTS_PER_INSERT):
         matches = " OR ".join(f"(p.key_hash = {key:d} AND p.key_position = {position:d})" for key, position in chunk)
-        sql = (
-            f"SELECT p.key_hash, {columns} FROM pillarbox_inbox_parked AS p{dialect_of(connection).force_index()}"
-            f" WHERE p.consumer = ? AND ({matches}) LIMIT {len(chunk)}"
-        )
+        sql = f"""
+            SELECT p.key_hash, {columns}
+            FROM pillarbox_inbox_parked AS p{dialect_of(connection).force_index()}
+            WHERE p.consumer = ? AND ({matches})
+            LIMIT {len(chunk)}
+        """
         rows |= {row[0]: row[1:] for row in execute(connection, sql, consumer)}
 
     return rows
@@ -512,21 +588,27 @@ def read_positions(
     """Return the first or last position of each hold that has events. The cost does not depend on their number."""
     if not hashes:
         return {}
-    sql = (
-        f"SELECT key_hash, {select_position(connection, order)} FROM {hold_table(connection)}"
-        f" WHERE {match_holds(connection, hashes)} LIMIT {len(hashes)}"
-    )
+
+    dialect = dialect_of(connection)
+    sql = f"""
+        SELECT key_hash, {select_position(connection, order)}
+        FROM pillarbox_inbox_hold{dialect.force_index()}
+        WHERE {dialect.id_in(hashes, "key_hash")} AND consumer = ?
+        LIMIT {len(hashes)}
+    """
     return {key_hash: position for key_hash, position in execute(connection, sql, consumer) if position is not None}
 
 
 def select_position(connection: Connection, order: Literal["ASC", "DESC"]) -> str:
     """Return a subquery for the first or last position of a row of ``pillarbox_inbox_hold``."""
     # MySQL reads only one row if the ORDER BY lists the whole primary key.
-    return (
-        f"(SELECT key_position FROM pillarbox_inbox_parked AS p{dialect_of(connection).force_index()}"
-        " WHERE p.key_hash = pillarbox_inbox_hold.key_hash AND p.consumer = pillarbox_inbox_hold.consumer"
-        f" ORDER BY p.key_hash {order}, p.consumer {order}, p.key_position {order} LIMIT 1)"
-    )
+    return f"""(
+        SELECT key_position
+        FROM pillarbox_inbox_parked AS p{dialect_of(connection).force_index()}
+        WHERE p.key_hash = pillarbox_inbox_hold.key_hash AND p.consumer = pillarbox_inbox_hold.consumer
+        ORDER BY p.key_hash {order}, p.consumer {order}, p.key_position {order}
+        LIMIT 1
+    )"""
 
 
 def delete_events(connection: Connection, consumer: str, event_ids: Sequence[str]) -> None:
@@ -544,14 +626,23 @@ def finish_events(connection: Connection, consumer: str, event_ids: Sequence[str
         return hashes
 
     # ORDER BY forces the primary key. Without it, each hold scans all parked events if one key has most of them.
-    sql = (
-        "WITH deleted AS (DELETE FROM pillarbox_inbox_parked WHERE event_id = ANY(CAST(? AS varchar[]))"
-        " AND consumer = ?"
-        f" RETURNING event_id) DELETE FROM pillarbox_inbox_hold h WHERE {match_holds(connection, hashes)} AND"
-        " (SELECT 1 FROM pillarbox_inbox_parked p WHERE p.key_hash = h.key_hash AND p.consumer = h.consumer"
-        " AND p.event_id NOT IN (SELECT event_id FROM deleted) ORDER BY p.key_position LIMIT 1) IS NULL"
-        " RETURNING key_hash"
-    )
+    sql = f"""
+        WITH deleted AS (
+            DELETE FROM pillarbox_inbox_parked
+            WHERE event_id = ANY(CAST(? AS varchar[])) AND consumer = ?
+            RETURNING event_id
+        )
+        DELETE FROM pillarbox_inbox_hold h
+        WHERE {POSTGRES.id_in(hashes, "key_hash")} AND consumer = ? AND (
+            SELECT 1
+            FROM pillarbox_inbox_parked p
+            WHERE p.key_hash = h.key_hash AND p.consumer = h.consumer
+                AND p.event_id NOT IN (SELECT event_id FROM deleted)
+            ORDER BY p.key_position
+            LIMIT 1
+        ) IS NULL
+        RETURNING key_hash
+    """
     return hashes.difference(execute(connection, sql, [*event_ids], consumer, consumer).scalars())
 
 
@@ -561,23 +652,15 @@ def _delete(connection: Connection, consumer: str, table: str, index: str, colum
         if dialect_of(connection) is MYSQL:
             # With IN (...), MySQL scans a table that looks small, despite FORCE INDEX, and waits for each locked row.
             rows = "SELECT ? AS wanted" + " UNION ALL SELECT ?" * (len(chunk) - 1)
-            sql = (
-                f"DELETE t FROM ({rows}) AS k STRAIGHT_JOIN {table} AS t FORCE INDEX ({index})"
-                f" ON t.{column} = k.wanted AND t.consumer = ?"
-            )
+            sql = f"""
+                DELETE t
+                FROM ({rows}) AS k
+                STRAIGHT_JOIN {table} AS t FORCE INDEX ({index}) ON t.{column} = k.wanted AND t.consumer = ?
+            """
         else:
             sql = f"DELETE FROM {table} WHERE {column} IN ({placeholders(chunk)}) AND consumer = ?"
 
         execute(connection, sql, *chunk, consumer)
-
-
-def hold_table(connection: Connection) -> str:
-    return f"pillarbox_inbox_hold{dialect_of(connection).force_index()}"
-
-
-def match_holds(connection: Connection, hashes: Iterable[int]) -> str:
-    """Return a condition for these holds. Its only parameter is the consumer's name."""
-    return f"{dialect_of(connection).id_in(hashes, 'key_hash')} AND consumer = ?"
 
 
 def match_shared(connection: Connection) -> str:
