@@ -34,7 +34,7 @@ from pillarbox.brokers.database.topics import (
 )
 from pillarbox.db.dialects import POSTGRES
 from pillarbox.db.expiry_watch import ExpiryWatch
-from pillarbox.db.raw_sql import execute
+from pillarbox.db.raw_sql import execute, one_line
 from pillarbox.errors import BrokerError
 from pillarbox.support.text.logs import get_logger
 
@@ -42,6 +42,15 @@ _log = get_logger("pillarbox.brokers.database")
 
 _REBALANCE_INTERVAL: Final = 0.2  # The seconds between heartbeats while partitions are moving between members.
 _JOIN_TRIES: Final = 3
+
+# `GroupMember.read` repeats this for each partition. With parameters, PostgreSQL reuses its plan.
+_SELECT_MESSAGES: Final = one_line("""
+    SELECT o.next_offset, p.next_offset, p.id, m.message_offset, m.message_key, m.headers, m.payload
+    FROM pillarbox_broker_offset o
+    JOIN pillarbox_broker_partition p ON p.id = o.partition_id
+    LEFT JOIN pillarbox_broker_message m ON m.partition_id = p.id AND m.message_offset BETWEEN ? AND ?
+    WHERE o.consumer = ? AND o.owner = ? AND o.partition_id = ?
+""")
 
 
 @dataclass(eq=False, slots=True)
@@ -180,8 +189,12 @@ class GroupMember:
 
     def renew(self) -> None:
         now = time.monotonic()
-        sql = f"UPDATE pillarbox_broker_member SET renewed_at = {self._database.dialect.now}"
-        if self._database.execute(f"{sql} WHERE consumer = ? AND member_id = ?", self.consumer, self.id, periodic=True):
+        sql = f"""
+            UPDATE pillarbox_broker_member
+            SET renewed_at = {self._database.dialect.now}
+            WHERE consumer = ? AND member_id = ?
+        """
+        if self._database.execute(sql, self.consumer, self.id, periodic=True):
             self.renewed_at = now
         else:
             self._report_lost_partitions()
@@ -193,23 +206,17 @@ class GroupMember:
         lost messages, their offsets are used again. A member that trusted its memory would skip the new messages.
         """
         changed = {self._changed.pop() for _ in range(len(self._changed))} & self.assignments.keys()
-        select = (
-            "SELECT o.next_offset, p.next_offset, p.id, m.message_offset, m.message_key, m.headers, m.payload"
-            " FROM pillarbox_broker_offset o JOIN pillarbox_broker_partition p ON p.id = o.partition_id"
-            " LEFT JOIN pillarbox_broker_message m ON m.partition_id = p.id AND m.message_offset BETWEEN ? AND ?"
-            " WHERE o.consumer = ? AND o.owner = ?"
-        )
-        selects = [f"{select} AND o.partition_id = ?"] * len(parts)  # With parameters, PostgreSQL reuses its plan.
+        selects = [_SELECT_MESSAGES] * len(parts)
         values = [(part.next_offset, part.next_offset + count - 1, self.consumer, self.id, part.id) for part in parts]
         parameters = [*chain.from_iterable(values)]
         if others := changed - {part.id for part in parts}:
             # This SELECT does not join the messages. For an empty range of offsets, MySQL would read all of them.
-            selects.append(
-                "SELECT o.next_offset, p.next_offset, p.id, NULL, NULL, NULL, NULL"
-                " FROM pillarbox_broker_offset o"
-                " JOIN pillarbox_broker_partition p ON p.id = o.partition_id"
-                f" WHERE o.consumer = ? AND o.owner = ? AND {self._database.dialect.id_in(others, 'o.partition_id')}"
-            )
+            selects.append(f"""
+                SELECT o.next_offset, p.next_offset, p.id, NULL, NULL, NULL, NULL
+                FROM pillarbox_broker_offset o
+                JOIN pillarbox_broker_partition p ON p.id = o.partition_id
+                WHERE o.consumer = ? AND o.owner = ? AND {self._database.dialect.id_in(others, "o.partition_id")}
+            """)
             parameters += self.consumer, self.id
 
         rows = self._database.query(" UNION ALL ".join(selects), *parameters)
@@ -273,10 +280,10 @@ class GroupMember:
             sql = "DELETE FROM pillarbox_broker_member WHERE consumer = ? AND member_id = ?"
             execute(connection, sql, self.consumer, member_id)
 
-        sql = (
-            "INSERT INTO pillarbox_broker_member (consumer, member_id, topics, lease_ms, renewed_at)"
-            f" VALUES (?, ?, ?, ?, {self._database.dialect.now})"
-        )
+        sql = f"""
+            INSERT INTO pillarbox_broker_member (consumer, member_id, topics, lease_ms, renewed_at)
+            VALUES (?, ?, ?, ?, {self._database.dialect.now})
+        """
         execute(connection, sql, self.consumer, self.id, json.dumps(self.topics), round(self.lease * 1000))
         if self._database.dialect is POSTGRES:
             query(connection, f"SELECT {notify_sql('ARRAY[CAST(? AS text)]')}", NEW_MEMBER)
@@ -286,10 +293,12 @@ class GroupMember:
     def _subscribe(self, connection: Connection, topic: str) -> Sequence[tuple[int, int]]:
         """Return the topic's partition numbers and IDs. Store the offsets of a new consumer."""
         dialect = self._database.dialect
-        sql = (
-            "SELECT p.partition_no, p.id FROM pillarbox_broker_partition p"
-            " JOIN pillarbox_broker_offset o ON o.partition_id = p.id WHERE o.consumer = ? AND p.topic = ?"
-        )
+        sql = """
+            SELECT p.partition_no, p.id
+            FROM pillarbox_broker_partition p
+            JOIN pillarbox_broker_offset o ON o.partition_id = p.id
+            WHERE o.consumer = ? AND p.topic = ?
+        """
         if len(rows := query(connection, sql, self.consumer, topic)) == PARTITIONS:
             return rows
 
@@ -298,15 +307,18 @@ class GroupMember:
         in_topic = dialect.id_in(id_ for _, id_ in rows)
         execute(connection, f"UPDATE pillarbox_broker_partition SET awaits_consumer = false WHERE {in_topic}")
         start = "next_offset" if topic in self.at_latest else "first_offset"
-        sql = (
-            "INSERT INTO pillarbox_broker_offset (consumer, partition_id, next_offset, owner)"
-            f" SELECT ?, id, {start}, '' FROM pillarbox_broker_partition WHERE {in_topic}"
-        )
-        execute(connection, sql + dialect.on_conflict_ignore("owner"), self.consumer)
+        sql = f"""
+            INSERT INTO pillarbox_broker_offset (consumer, partition_id, next_offset, owner)
+            SELECT ?, id, {start}, ''
+            FROM pillarbox_broker_partition
+            WHERE {in_topic}
+            {dialect.on_conflict_ignore("owner")}
+        """
+        execute(connection, sql, self.consumer)
+
         if topic not in self.at_latest:
-            ((pruned,),) = query(
-                connection, f"SELECT SUM(first_offset) FROM pillarbox_broker_partition WHERE {in_topic}"
-            )
+            sql = f"SELECT SUM(first_offset) FROM pillarbox_broker_partition WHERE {in_topic}"
+            ((pruned,),) = query(connection, sql)
             warn_about_deleted_history(self.consumer, topic, int(pruned))
 
         return rows
@@ -316,8 +328,13 @@ class GroupMember:
     def _read_members(self) -> dict[str, list[str]]:
         """Return the topics of each member. Delete the members whose lease has expired."""
         is_expired = lease_expired_sql(self._database.dialect)
-        columns = f"member_id, topics, renewed_at, lease_ms, {is_expired}"
-        rows = self._database.query(f"SELECT {columns} FROM pillarbox_broker_member WHERE consumer = ?", self.consumer)
+        sql = f"""
+            SELECT member_id, topics, renewed_at, lease_ms, {is_expired}
+            FROM pillarbox_broker_member
+            WHERE consumer = ?
+        """
+        rows = self._database.query(sql, self.consumer)
+
         members = {}
         for member_id, topics, renewed_at, lease_ms, expired in rows:
             unchanged = self._peer_leases.seconds_unchanged(member_id, renewed_at, time.monotonic())
@@ -348,14 +365,29 @@ class GroupMember:
 
     def _claim(self, partitions: dict[int, tuple[str, int]]) -> None:
         """Claim those of the partitions whose owner is not a member."""
-        where = f"WHERE consumer = ? AND {self._database.dialect.id_in(partitions, 'partition_id')}"
-        is_member = "SELECT 1 FROM pillarbox_broker_member m WHERE m.consumer = o.consumer AND m.member_id = o.owner"
-        sql = f"SELECT DISTINCT owner FROM pillarbox_broker_offset o {where} AND NOT EXISTS ({is_member})"
+        in_partitions = self._database.dialect.id_in(partitions, "partition_id")
+        sql = f"""
+            SELECT DISTINCT owner
+            FROM pillarbox_broker_offset o
+            WHERE consumer = ? AND {in_partitions} AND NOT EXISTS (
+                SELECT 1
+                FROM pillarbox_broker_member m
+                WHERE m.consumer = o.consumer AND m.member_id = o.owner
+            )
+        """
         for (owner,) in self._database.query(sql, self.consumer):
-            sql = f"UPDATE pillarbox_broker_offset SET owner = ? {where} AND owner = ?"
+            sql = f"""
+                UPDATE pillarbox_broker_offset
+                SET owner = ?
+                WHERE consumer = ? AND {in_partitions} AND owner = ?
+            """
             self._database.execute(sql, self.id, self.consumer, owner)
 
-        sql = f"SELECT partition_id, next_offset, owner FROM pillarbox_broker_offset {where}"
+        sql = f"""
+            SELECT partition_id, next_offset, owner
+            FROM pillarbox_broker_offset
+            WHERE consumer = ? AND {in_partitions}
+        """
         rows = self._database.query(sql, self.consumer)
         for partition_id, offset, owner in rows:
             if owner == self.id:
@@ -368,11 +400,12 @@ class GroupMember:
     def _update_own(self, change: str, partition_ids: Collection[int]) -> bool:
         """Update this member's offset rows. If one has changed unexpectedly, give up all and return False."""
         committed = {partition_id: self.assignments[partition_id].committed for partition_id in partition_ids}
-        sql = (
-            f"UPDATE pillarbox_broker_offset SET {change} WHERE consumer = ? AND owner = ?"
-            f" AND {self._database.dialect.id_in(committed, 'partition_id')}"
-            f" AND next_offset = {case_sql('partition_id', committed)}"
-        )
+        sql = f"""
+            UPDATE pillarbox_broker_offset
+            SET {change}
+            WHERE consumer = ? AND owner = ? AND {self._database.dialect.id_in(committed, "partition_id")}
+                AND next_offset = {case_sql("partition_id", committed)}
+        """
         if self._database.execute(sql, self.consumer, self.id) == len(committed):
             return True
 

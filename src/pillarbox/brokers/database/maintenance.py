@@ -25,10 +25,10 @@ _SCAN_SIZE: Final = 5_000
 _TIMEOUT: Final = 20.0
 
 # The lowest offset that a consumer may still need. A topic that has never had a consumer keeps all its messages.
-_FIRST_NEEDED_OFFSET: Final = (
-    "COALESCE((SELECT MIN(o.next_offset) FROM pillarbox_broker_offset o WHERE o.partition_id = p.id),"
-    " CASE WHEN p.awaits_consumer THEN 0 ELSE p.next_offset END)"
-)
+_FIRST_NEEDED_OFFSET: Final = """COALESCE(
+    (SELECT MIN(o.next_offset) FROM pillarbox_broker_offset o WHERE o.partition_id = p.id),
+    CASE WHEN p.awaits_consumer THEN 0 ELSE p.next_offset END
+)"""
 
 
 def prune(location: Location, keep: float, batch: int) -> Iterator[int]:
@@ -39,17 +39,16 @@ def prune(location: Location, keep: float, batch: int) -> Iterator[int]:
     # Usually not even the oldest message of any partition has expired. One statement finds that out.
     with closing(BrokerDatabase(location, POOL_TIMEOUT, shared=True)) as database:
         # The subquery names the whole primary key. With "ORDER BY ... LIMIT 1", MySQL would read the whole partition.
-        is_first_expired = (
-            f"SELECT {database.dialect.seconds_since('published_at')} >= ?"
-            " FROM pillarbox_broker_message m"
-            " WHERE m.partition_id = p.id AND m.message_offset = p.first_offset"
-        )
         # If the first message is missing, `_find_expired` checks the next ones.
-        sql = (
-            f"SELECT p.id, p.first_offset, {_FIRST_NEEDED_OFFSET}"
-            " FROM pillarbox_broker_partition p"
-            f" WHERE p.first_offset < p.next_offset AND COALESCE(({is_first_expired}), true)"
-        )
+        sql = f"""
+            SELECT p.id, p.first_offset, {_FIRST_NEEDED_OFFSET}
+            FROM pillarbox_broker_partition p
+            WHERE p.first_offset < p.next_offset AND COALESCE((
+                SELECT {database.dialect.seconds_since("published_at")} >= ?
+                FROM pillarbox_broker_message m
+                WHERE m.partition_id = p.id AND m.message_offset = p.first_offset
+            ), true)
+        """
         partitions = database.query(sql, keep, periodic=True)
 
     with closing(BrokerDatabase(location, _TIMEOUT)) as database:
@@ -61,11 +60,14 @@ def prune(location: Location, keep: float, batch: int) -> Iterator[int]:
 
 def _find_expired(database: BrokerDatabase, partition_id: int, needed: int, keep: float, first: int, limit: int) -> int:
     """Return the offset after the expired messages that one transaction should delete, or 0 if there are none."""
-    sql = (
-        f"SELECT message_offset, {database.dialect.byte_length('payload')},"
-        f" {database.dialect.seconds_since('published_at')} FROM pillarbox_broker_message"
-        " WHERE partition_id = ? AND message_offset >= ? AND message_offset < ? ORDER BY message_offset LIMIT ?"
-    )
+    dialect = database.dialect
+    sql = f"""
+        SELECT message_offset, {dialect.byte_length("payload")}, {dialect.seconds_since("published_at")}
+        FROM pillarbox_broker_message
+        WHERE partition_id = ? AND message_offset >= ? AND message_offset < ?
+        ORDER BY message_offset
+        LIMIT ?
+    """
     rows = [*takewhile(lambda row: row[2] >= keep, database.query(sql, partition_id, first, needed, limit))]
     return int(rows[count_within_bytes([row[1] for row in rows], _MAX_DELETED_BYTES) - 1][0]) + 1 if rows else 0
 
@@ -80,7 +82,10 @@ def _delete_messages(connection: Connection, partition_id: int, first: int, end:
         return 0
 
     execute(connection, "UPDATE pillarbox_broker_partition SET first_offset = ? WHERE id = ?", end, partition_id)
-    sql = "DELETE FROM pillarbox_broker_message WHERE partition_id = ? AND message_offset >= ? AND message_offset < ?"
+    sql = """
+        DELETE FROM pillarbox_broker_message
+        WHERE partition_id = ? AND message_offset >= ? AND message_offset < ?
+    """
     return int(execute(connection, sql, partition_id, first, end).rowcount)
 
 
@@ -106,9 +111,12 @@ def retire(location: Location, name: str, keep: Collection[str] = ()) -> list[st
             for consumer, topic, members, *_ in list_subscriptions(connection)
             if consumer == name and not members and topic not in keep
         ]
-        in_topic = "partition_id IN (SELECT id FROM pillarbox_broker_partition WHERE topic = ?)"
+        delete_offsets = """
+            DELETE FROM pillarbox_broker_offset
+            WHERE consumer = ? AND partition_id IN (SELECT id FROM pillarbox_broker_partition WHERE topic = ?)
+        """
         for topic in stopped:
-            execute(connection, f"DELETE FROM pillarbox_broker_offset WHERE consumer = ? AND {in_topic}", name, topic)
+            execute(connection, delete_offsets, name, topic)
 
         # A frozen process must join again when it continues, because its offsets are gone.
         execute(connection, f"DELETE FROM pillarbox_broker_member WHERE consumer = ? AND {is_expired}", name)
@@ -128,9 +136,17 @@ def erase(location: Location, aggregate_type: str, aggregate_id: str, *, dry_run
     # LIKE only narrows the search. It compares the ID up to the first character that JSON or LIKE may escape.
     pattern = f'%"{AGGREGATE_ID}":"' + re.sub(r"(?s)[^A-Za-z0-9-].*", "%", aggregate_id) + '"%'
     event_ids = set[str]()
-    where = "WHERE partition_id = ? AND message_offset"
-    select = f"SELECT message_offset, headers FROM pillarbox_broker_message {where} BETWEEN ? AND ? AND headers LIKE ?"
-    update = f"UPDATE pillarbox_broker_message SET headers = ?, payload = ? {where} = ?"
+    select = """
+        SELECT message_offset, headers
+        FROM pillarbox_broker_message
+        WHERE partition_id = ? AND message_offset BETWEEN ? AND ? AND headers LIKE ?
+    """
+    update = """
+        UPDATE pillarbox_broker_message
+        SET headers = ?, payload = ?
+        WHERE partition_id = ? AND message_offset = ?
+    """
+
     with closing(BrokerDatabase(location, _TIMEOUT)) as database:
         for id_, first, end in database.query("SELECT id, first_offset, next_offset FROM pillarbox_broker_partition"):
             for low in range(first, end, _SCAN_SIZE):

@@ -35,10 +35,12 @@ from pillarbox.events.message import Message, to_headers
 
 _MAX_TOPIC_LENGTH: Final = 255
 _MAX_SINGLE_STATEMENT_BYTES: Final = 1_048_576
-_SELECT_SCHEMA: Final = (
-    "SELECT n.nspname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace"
-    " WHERE c.oid = to_regclass('pillarbox_broker_partition')"
-)
+_SELECT_SCHEMA: Final = """
+    SELECT n.nspname
+    FROM pg_class c
+    JOIN pg_namespace n ON n.oid = c.relnamespace
+    WHERE c.oid = to_regclass('pillarbox_broker_partition')
+"""
 _STATEMENT_OVERHEAD: Final = 16_384  # bytes for the SQL text, the key and the standard headers
 
 

@@ -121,15 +121,24 @@ class GroupMonitor:
     def _check(self, database: BrokerDatabase, members: Sequence[GroupMember], *, renews: bool) -> None:
         by_id = {member.id: member for member in members}
         now = time.monotonic()
-        consumers, (select_ends, topics) = sorted({member.consumer for member in members}), _select_ends(members)
+        consumers = sorted({member.consumer for member in members})
+        topics = _topics_of(members)
+
         is_overdue = lease_expired_sql(database.dialect, with_grace_period=False)
-        sql = (
-            f"{select_ends} UNION ALL SELECT 'offsets', '', owner, COUNT(*), SUM(next_offset)"
-            " FROM pillarbox_broker_offset"
-            f" WHERE owner IN ({placeholders(by_id)}) GROUP BY owner UNION ALL SELECT 'member', consumer, member_id,"
-            f" CASE WHEN {is_overdue} THEN 1 ELSE 0 END, 0 FROM pillarbox_broker_member"
-            f" WHERE consumer IN ({placeholders(consumers)})"
-        )
+        sql = f"""
+            SELECT 'end', '', '', id, next_offset
+            FROM pillarbox_broker_partition
+            WHERE topic IN ({placeholders(topics)})
+            UNION ALL
+            SELECT 'offsets', '', owner, COUNT(*), SUM(next_offset)
+            FROM pillarbox_broker_offset
+            WHERE owner IN ({placeholders(by_id)})
+            GROUP BY owner
+            UNION ALL
+            SELECT 'member', consumer, member_id, CASE WHEN {is_overdue} THEN 1 ELSE 0 END, 0
+            FROM pillarbox_broker_member
+            WHERE consumer IN ({placeholders(consumers)})
+        """
         parameters = [*topics, *by_id, *consumers]
 
         # A lease counts from the member's latest poll, so a consumer that hangs loses it although the others run.
@@ -138,16 +147,27 @@ class GroupMonitor:
         if polls and renews:
             ages = " ".join(f"WHEN '{id_}' THEN {min(0.0, at - now):.3f}" for id_, at in polls.items())
             renewed_at = database.dialect.now_plus(f"CASE member_id {ages} END")
-            renew = (
-                f"UPDATE pillarbox_broker_member SET renewed_at = {renewed_at}"
-                f" WHERE consumer IN ({placeholders(consumers)}) AND member_id IN ({placeholders(polls)})"
-            )
             if database.dialect is POSTGRES:
-                select_renewed = "SELECT 'renewed', '', member_id, 0, 0 FROM renewed"
-                sql = f"WITH renewed AS ({renew} RETURNING member_id) {sql} UNION ALL {select_renewed}"
+                sql = f"""
+                    WITH renewed AS (
+                        UPDATE pillarbox_broker_member
+                        SET renewed_at = {renewed_at}
+                        WHERE consumer IN ({placeholders(consumers)}) AND member_id IN ({placeholders(polls)})
+                        RETURNING member_id
+                    )
+                    {sql}
+                    UNION ALL
+                    SELECT 'renewed', '', member_id, 0, 0
+                    FROM renewed
+                """
                 parameters = [*consumers, *polls, *parameters]
                 renewed_kind = "renewed"
             else:
+                renew = f"""
+                    UPDATE pillarbox_broker_member
+                    SET renewed_at = {renewed_at}
+                    WHERE consumer IN ({placeholders(consumers)}) AND member_id IN ({placeholders(polls)})
+                """
                 database.execute(renew, *consumers, *polls, periodic=True)
                 renewed_kind = "member"  # A row that exists after the update was updated, because no ID is reused.
 
@@ -169,11 +189,17 @@ class GroupMonitor:
             _compare_group(member, groups[member.consumer], offsets.get(member_id, (0, 0)))
 
 
+def _topics_of(members: Sequence[GroupMember]) -> list[str]:
+    return sorted({topic for member in members for topic in member.topics})
+
+
 def _select_ends(members: Sequence[GroupMember]) -> tuple[str, list[str]]:
-    topics = sorted({topic for member in members for topic in member.topics})
-    sql = (
-        f"SELECT 'end', '', '', id, next_offset FROM pillarbox_broker_partition WHERE topic IN ({placeholders(topics)})"
-    )
+    topics = _topics_of(members)
+    sql = f"""
+        SELECT 'end', '', '', id, next_offset
+        FROM pillarbox_broker_partition
+        WHERE topic IN ({placeholders(topics)})
+    """
     return sql, topics
 
 
