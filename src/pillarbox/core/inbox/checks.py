@@ -43,6 +43,7 @@ def record_and_check(
     """
     if dialect_of(connection) is POSTGRES:
         return _run_on_postgres(connection, consumer, succeeded, hashes, lock_wait)
+
     insert_records(connection, consumer, succeeded)
     return _check(connection, consumer, hashes) if hashes else {}
 
@@ -69,8 +70,12 @@ def _check(connection: Connection, consumer: str, hashes: Mapping[str, int]) -> 
         LIMIT {4 * len(hashes)}
     """
     rows = execute(connection, sql, consumer, *hashes, consumer, *hashes, *hashes, consumer).all()
-    holds = {key_hash for _, event_id, key_hash in rows if event_id is None}
-    results = {id_: CheckResult.HELD if key_hash in holds else CheckResult.NEW for id_, key_hash in hashes.items()}
+
+    held_hashes = {key_hash for _, event_id, key_hash in rows if event_id is None}
+    results = {}
+    for event_id, key_hash in hashes.items():
+        results[event_id] = CheckResult.HELD if key_hash in held_hashes else CheckResult.NEW
+
     for result, event_id, _ in rows:
         if event_id is not None:
             results[event_id] = min(results[event_id], CheckResult(result))
@@ -88,9 +93,14 @@ def _run_on_postgres(
         return {}
 
     sql = _postgres_record_and_check_sql(lock_wait)
-    events = encode_json([*hashes]), array_literal(hashes.values())
-    rows = execute(connection, sql, *records, consumer, consumer, consumer, *events)
-    return dict.fromkeys(hashes, CheckResult.NEW) | {event_id: CheckResult(result) for event_id, result in rows}
+    event_ids = encode_json(list(hashes))
+    key_hashes = array_literal(hashes.values())
+    rows = execute(connection, sql, *records, consumer, consumer, consumer, event_ids, key_hashes)
+
+    results = dict.fromkeys(hashes, CheckResult.NEW)
+    for event_id, result in rows:
+        results[event_id] = CheckResult(result)
+    return results
 
 
 @lru_cache

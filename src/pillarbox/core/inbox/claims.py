@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
-from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection
@@ -286,7 +285,8 @@ class Claimant:
             page_size: The most events to read for one hold. Only one is read if that event has failed before.
         """
         crash_counts: dict[int, int] = {}
-        for hold in parking.lock_holds(connection, self.consumer, hashes, skip_locked=self.skip_locked).values():
+        holds = parking.lock_holds(connection, self.consumer, hashes, skip_locked=self.skip_locked)
+        for hold in holds.values():
             has_crashed = hold.claim not in ("", self.token)
             delay = delay_of(hold._replace(crashes=hold.crashes + has_crashed))
             if delay is None:
@@ -300,6 +300,7 @@ class Claimant:
 
         columns = f"{_select_has_successor(connection)}, {self._event_columns(connection)}"
         heads = parking.read_first_events(connection, self.consumer, crash_counts, columns)
+
         claimed = []
         for key_hash, (has_successor, *row) in heads.items():
             events = [_to_event(row)]
@@ -320,9 +321,11 @@ class Claimant:
         event_ids = [event_id for (event_id,) in self._select_events(connection, key_hash, "event_id", PAGE_SIZE + 1)]
         recorded = find_applied(connection, self.consumer, event_ids)
         parking.delete_events(connection, self.consumer, [*recorded])
+
         unfinished = [event_id for event_id in event_ids if event_id not in recorded]
         # After a crash, a claim has only one event. If that event is finished, the next one has not started.
-        crashes = 0 if not unfinished or (hold.crashes and event_ids[0] in recorded) else hold.crashes + 1
+        next_has_not_started = not unfinished or (hold.crashes and event_ids[0] in recorded)
+        crashes = 0 if next_has_not_started else hold.crashes + 1
         if crashes:
             sql = """
                 UPDATE pillarbox_inbox_parked
@@ -337,13 +340,16 @@ class Claimant:
     def _read_page(self, connection: Connection, key_hash: int, page_size: int) -> list[ParkedEvent]:
         """Read the first events of a hold, up to the first one that has failed before."""
         summaries = self._select_events(connection, key_hash, "size, state", page_size)
-        count = 1
-        for total, (_, state) in zip(accumulate(size for size, _ in summaries), summaries, strict=True):
-            if total > PAGE_BYTES or state != "HELD":
+        count = 0
+        total_size = 0
+        for size, state in summaries:
+            total_size += size
+            if total_size > PAGE_BYTES or state != "HELD":
                 break
             count += 1
-        rows = self._select_events(connection, key_hash, self._event_columns(connection), max(1, count - 1))
-        return [*map(_to_event, rows)]
+
+        rows = self._select_events(connection, key_hash, self._event_columns(connection), limit=max(1, count))
+        return [_to_event(row) for row in rows]
 
     def _select_events(self, connection: Connection, key_hash: int, columns: str, limit: int) -> Sequence[Any]:
         sql = f"""
@@ -383,7 +389,8 @@ class Claimant:
         """Renew those of the holds that this process has claimed, and return the IDs of their first events."""
         parking.lock_holds(connection, self.consumer, hashes)  # `renew` would skip a locked hold.
         own, _ = self.renew(connection, hashes)
-        return {row[0] for row in parking.read_first_events(connection, self.consumer, own, "p.event_id").values()}
+        heads = parking.read_first_events(connection, self.consumer, own, "p.event_id")
+        return {event_id for (event_id,) in heads.values()}
 
     def release(
         self, connection: Connection, releases: Sequence[Release], *, ascii_only: bool = False
@@ -396,13 +403,21 @@ class Claimant:
         that the new owner does not start a handler that has already succeeded.
         """
         holds = parking.lock_holds(connection, self.consumer, [release.key_hash for release in releases])
-        if unrecorded := [event_id for release in releases for event_id in release.unrecorded]:
+        own_hashes = {key_hash for key_hash, hold in holds.items() if hold.claim == self.token}
+        own = [release for release in releases if release.key_hash in own_hashes]
+
+        unrecorded = [event_id for release in releases for event_id in release.unrecorded]
+        if unrecorded:
             insert_records(connection, self.consumer, unrecorded)
 
-        own = [each for each in releases if each.key_hash in holds and holds[each.key_hash].claim == self.token]
         finished = [event_id for release in own for event_id in release.finished]
-        failures = {}
-        for key_hash, (event_id, failure) in [(release.key_hash, release.failed) for release in own if release.failed]:
+        failures: dict[str, Failure] = {}
+        for release in own:
+            if release.failed is None:
+                continue
+
+            key_hash = release.key_hash
+            event_id, failure = release.failed
             if find_applied(connection, self.consumer, [event_id]):  # Only the response to the commit was lost.
                 finished.append(event_id)
             elif parking.record_failure(connection, self.consumer, key_hash, event_id, failure, ascii_only=ascii_only):
@@ -462,12 +477,15 @@ def find_holds_and_pauses(
             EXISTS (SELECT 1 FROM pillarbox_inbox_audit WHERE action_id IN ({placeholders(pause_keys)}))
     """
     *has_holds, is_any_paused = execute(connection, sql, *parameters, *pause_keys).one()
-    return [*map(bool, has_holds)], bool(is_any_paused)
+    return [bool(has_hold) for has_hold in has_holds], bool(is_any_paused)
 
 
 def _to_event(row: Sequence[Any]) -> ParkedEvent:
     event_id, source, origin, key, headers, body, state, attempts, age, is_recorded, *retry_columns = row
-    handlers, fingerprint, late, seconds_conflicting = retry_columns
+    handlers, fingerprint, seconds_late, seconds_conflicting = retry_columns
+    succeeded_handlers = decode_json(handlers) if handlers else ()
+    seconds_early = 0.0 if seconds_late is None else max(0.0, -float(seconds_late))
+
     return ParkedEvent(
         event_id=event_id,
         source=source,
@@ -481,7 +499,7 @@ def _to_event(row: Sequence[Any]) -> ParkedEvent:
         seconds_conflicting=float(seconds_conflicting or 0),
         is_recorded=bool(is_recorded),
         is_partly_committed=is_recorded is not None and not is_recorded,  # The value is NULL without a record.
-        succeeded_handlers=decode_json(handlers) if handlers else (),
+        succeeded_handlers=succeeded_handlers,
         fingerprint=fingerprint,
-        seconds_early=0.0 if late is None else max(0.0, -float(late)),
+        seconds_early=seconds_early,
     )

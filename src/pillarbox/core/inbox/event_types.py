@@ -28,14 +28,19 @@ class TypeRecord(NamedTuple):
 
 
 def read(connection: Connection, consumer: str, name: str) -> TypeRecord | None:
-    """Return None if the consumer has never handled the type or waited for it."""
+    """Return the record of a type, or None if the consumer has never handled the type or waited for it."""
     sql = f"""
         SELECT had_handler, {clock.age(connection, "missing_since")}
         FROM pillarbox_inbox_event_type
         WHERE consumer = ? AND event_type = ? AND NOT (NOT had_handler AND missing_since IS NULL)
     """
     row = execute(connection, sql, consumer, name).first()
-    return None if row is None else TypeRecord(bool(row[0]), None if row[1] is None else max(0.0, float(row[1])))
+    if row is None:
+        return None
+
+    had_handler, age = row
+    missing_seconds = None if age is None else max(0.0, float(age))
+    return TypeRecord(bool(had_handler), missing_seconds)
 
 
 def read_handled(connection: Connection, consumer: str) -> set[str]:
@@ -93,8 +98,11 @@ def record_missing(connection: Connection, consumer: str, name: str) -> float:
         WHERE consumer = ? AND event_type = ? AND missing_since IS NULL
     """
     execute(connection, sql, consumer, name)
+
     record = read(connection, consumer, name)
-    return (record.missing_seconds or 0.0) if record else 0.0
+    if record is None:
+        return 0.0
+    return record.missing_seconds or 0.0
 
 
 def record_dropped(connection: Connection, consumer: str, name: str) -> None:

@@ -44,7 +44,12 @@ class LeaseOwner(NamedTuple):
         """
         for queue in queues:
             execute(connection, insert, self.consumer, queue)
-        return {queue for queue in sorted(queues) if self._update(connection, [queue])}
+
+        acquired = set()
+        for queue in sorted(queues):
+            if self._update(connection, [queue]):
+                acquired.add(queue)
+        return acquired
 
     def release(self, connection: Connection, queues: Collection[str]) -> None:
         sql = f"""

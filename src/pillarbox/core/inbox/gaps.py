@@ -42,7 +42,8 @@ def record(connection: Connection, consumer: str, source: str, description: str)
     """
     now = clock.now(connection)
     description = sanitize_text(description)
-    entry_id = sha256(f"{consumer}\0{source}\0{clock.read(connection):%Y%m%d%H%M}".encode()).hexdigest()
+    minute = f"{clock.read(connection):%Y%m%d%H%M}"
+    entry_id = sha256(f"{consumer}\0{source}\0{minute}".encode()).hexdigest()
 
     sql = f"""
         INSERT INTO pillarbox_inbox_audit (action_id, action, outcome, acted_at, acted_by, subject, reason, detail)
@@ -58,16 +59,44 @@ def read_open(connection: Connection, database: str) -> list[OpenGaps]:
         return []
 
     entry = inbox_audit.c
+    groups = (
+        select(entry.acted_by, entry.subject, func.min(entry.acted_at), func.max(entry.acted_at))
+        .where(IS_OPEN_GAP)
+        .group_by(entry.acted_by, entry.subject)
+        .order_by(func.max(entry.acted_at).desc())
+        .limit(_MAX_SOURCES)
+    )
+
     gaps = []
-    groups = select(entry.acted_by, entry.subject, func.min(entry.acted_at), func.max(entry.acted_at))
-    groups = groups.where(IS_OPEN_GAP).group_by(entry.acted_by, entry.subject).order_by(func.max(entry.acted_at).desc())
-    for consumer, source, first_at, last_at in connection.execute(groups.limit(_MAX_SOURCES)).all():
-        query = select(entry.detail, entry.reason).where(IS_OPEN_GAP, entry.acted_by == consumer)
-        query = query.where(entry.subject == source).order_by(entry.acted_at.desc()).limit(_MAX_DESCRIPTIONS)
-        descriptions = [*dict.fromkeys(text for row in connection.execute(query) for text in row)][:_MAX_DESCRIPTIONS]
-        gaps.append(OpenGaps(consumer, source, clock.aware(first_at), clock.aware(last_at), descriptions, database))
+    for consumer, source, first_at, last_at in connection.execute(groups).all():
+        descriptions = _read_descriptions(connection, consumer, source)
+        open_gaps = OpenGaps(
+            consumer=consumer,
+            source=source,
+            first_at=clock.aware(first_at),
+            last_at=clock.aware(last_at),
+            descriptions=descriptions,
+            database=database,
+        )
+        gaps.append(open_gaps)
 
     return gaps
+
+
+def _read_descriptions(connection: Connection, consumer: str, source: str) -> list[str]:
+    """Return the distinct descriptions of the newest open gaps."""
+    entry = inbox_audit.c
+    query = (
+        select(entry.detail, entry.reason)
+        .where(IS_OPEN_GAP, entry.acted_by == consumer, entry.subject == source)
+        .order_by(entry.acted_at.desc())
+        .limit(_MAX_DESCRIPTIONS)
+    )
+    descriptions: list[str] = []
+    for last_gap, first_gap in connection.execute(query):
+        descriptions += (last_gap, first_gap)
+
+    return list(dict.fromkeys(descriptions))[:_MAX_DESCRIPTIONS]
 
 
 def read_positions(connection: Connection, consumer: str, source: str) -> dict[str, int]:

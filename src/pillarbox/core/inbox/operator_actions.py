@@ -53,6 +53,7 @@ def act(connection: Connection, consumer: str, event_ids: Sequence[str], action:
     rows = [row for row in rows if row.state in states]
     ids = [row.event_id for row in rows]
     heads = read_first_events(connection, consumer, holds, "p.event_id")
+
     # The record must not be newer than the repair. A newer record shows that the event was processed again.
     if ids and action in ("discard", "erase"):
         delete_records(connection, consumer, find_unfinished(connection, consumer, ids))
@@ -76,7 +77,8 @@ def act(connection: Connection, consumer: str, event_ids: Sequence[str], action:
     # could start beside that handler.
     changed = [key_hash for key_hash, (first_id,) in heads.items() if first_id in ids]
     remaining = read_positions(connection, consumer, changed, "ASC")
-    advance_holds(connection, consumer, [key for key in changed if not (holds[key].claim and key in remaining)])
+    still_claimed = {key_hash for key_hash in changed if holds[key_hash].claim and key_hash in remaining}
+    advance_holds(connection, consumer, [key_hash for key_hash in changed if key_hash not in still_claimed])
     return ids
 
 
@@ -142,9 +144,9 @@ def _lock_events(
     holds: dict[int, Hold] = {}
     for _ in range(3):  # An event can move once, to a hold of its own. The third read confirms that.
         rows = execute(connection, sql, *event_ids, consumer).all()
-        if not (unlocked := {row.key_hash for row in rows} - holds.keys()):
+        unlocked = {row.key_hash for row in rows} - holds.keys()
+        if not unlocked:
             break
-
         holds |= lock_holds(connection, consumer, unlocked)
 
     return holds, [row for row in rows if row.key_hash not in unlocked]

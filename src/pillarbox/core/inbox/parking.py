@@ -1,9 +1,9 @@
 """The SQL that parks a consumer's events in its database. ``claims.py`` has the SQL that runs them later.
 
 A *parked event* is a row of ``pillarbox_inbox_parked``: an event that was acknowledged to the broker but is not
-finished. A
-*hold* is a row of ``pillarbox_inbox_hold``. It groups the parked events of one ordering key and says when the first of
-them is due. While a key has a hold, its new events are parked too. An event that holds no key has a hold of its own.
+finished. A *hold* is a row of ``pillarbox_inbox_hold``. It groups the parked events of one ordering key and says when
+the first of them is due. While a key has a hold, its new events are parked too. An event that holds no key has a hold
+of its own.
 
 These rules always apply:
 
@@ -48,12 +48,14 @@ _MAX_NAME_LENGTH: Final = 255
 
 def hash_key(source: str, key: str) -> int:
     """Return the ``key_hash`` of the hold on an ordering key of one topic or queue."""
-    return int.from_bytes(sha256(f"{source}\0{key}".encode("utf-8", "surrogatepass")).digest()[:8]) >> 4
+    digest = sha256(f"{source}\0{key}".encode("utf-8", "surrogatepass")).digest()
+    return int.from_bytes(digest[:8]) >> 4
 
 
 def hash_event_id(event_id: str) -> int:
     """Return the ``key_hash`` of the hold for an event that holds no key. It is at least ``UNORDERED``."""
-    return int.from_bytes(sha256(event_id.encode()).digest()[:8]) >> 4 | UNORDERED
+    digest = sha256(event_id.encode()).digest()
+    return (int.from_bytes(digest[:8]) >> 4) | UNORDERED
 
 
 _COLUMN_TYPES: Final = {
@@ -62,8 +64,20 @@ _COLUMN_TYPES: Final = {
     "attempts": "smallint",
     "fingerprint": "bigint",
     "min_delay": "integer",
-    **dict.fromkeys(("state", "consumer", "event_id", "source", "origin", "event_type", "aggregate_type"), "text"),
-    **dict.fromkeys(("aggregate_id", "cause", "error", "traceback", "message_key", "headers", "payload"), "text"),
+    "state": "text",
+    "consumer": "text",
+    "event_id": "text",
+    "source": "text",
+    "origin": "text",
+    "event_type": "text",
+    "aggregate_type": "text",
+    "aggregate_id": "text",
+    "cause": "text",
+    "error": "text",
+    "traceback": "text",
+    "message_key": "text",
+    "headers": "text",
+    "payload": "text",
 }
 """The columns that `_to_row` fills, in any order, with the types as which PostgreSQL reads them from JSON."""
 _EVENT_COLUMNS: Final = ", ".join(_COLUMN_TYPES)
@@ -129,7 +143,11 @@ class Schedule(NamedTuple):
     def after(cls, failure: Failure | None) -> Schedule:
         if failure is None:
             return cls()
-        return cls(failure.delay, "", failure.missing_handler, is_retry(failure.state, failure.attempts))
+        return cls(
+            delay=failure.delay,
+            missing_handler=failure.missing_handler,
+            is_retry=is_retry(failure.state, failure.attempts),
+        )
 
 
 def is_retry(state: str, attempts: int) -> bool:
@@ -164,18 +182,20 @@ def park(
         is_shared: Mark the holds as shared, which they stay until their last event is finished.
     """
     first_events = {event.key_hash: event for event in reversed(events)}
-    holds = {
-        key_hash: (event.source, claims.get(event.event_id, Schedule.after(event.failure)))
-        for key_hash, event in first_events.items()
-    }
+    holds = {}
+    for key_hash, event in first_events.items():
+        schedule = claims.get(event.event_id, Schedule.after(event.failure))
+        holds[key_hash] = (event.source, schedule)
     insert_holds(connection, consumer, holds, is_shared=is_shared)
+
     result = ParkResult(set(), set())
     are_distinct = len({event.event_id for event in first_events.values()}) == len(events)
     are_small = all(len(event.body) <= STATEMENT_BYTES for event in events)  # JSON needs several copies in memory.
     if dialect_of(connection) is POSTGRES and are_distinct and are_small:
         result = _insert_unknown_events(connection, consumer, events, ascii_only)
         events = [event for event in events if event.event_id not in result.stored]
-        if not (first_events := {event.key_hash: event for event in events}):
+        first_events = {event.key_hash: event for event in events}
+        if not first_events:
             return result
 
     last_positions = read_positions(connection, consumer, first_events, "DESC")
@@ -184,14 +204,16 @@ def park(
     positions = dict(last_positions)
     rows = []
     for event in events:
-        if event.event_id not in known_ids and event.event_id not in result.stored:
-            is_first = event.key_hash not in last_positions and event is first_events[event.key_hash]
-            if is_first and event.event_id not in unfinished_ids:
-                result.first.add(event.event_id)
+        if event.event_id in known_ids or event.event_id in result.stored:
+            continue
 
-            positions[event.key_hash] = positions.get(event.key_hash, 0) + 1
-            rows.append((event, positions[event.key_hash]))
-            result.stored.add(event.event_id)
+        is_first = event.key_hash not in last_positions and event is first_events[event.key_hash]
+        if is_first and event.event_id not in unfinished_ids:
+            result.first.add(event.event_id)
+
+        positions[event.key_hash] = positions.get(event.key_hash, 0) + 1
+        rows.append((event, positions[event.key_hash]))
+        result.stored.add(event.event_id)
 
     _insert_events(connection, consumer, rows, ascii_only)
     if erased_ids:
@@ -200,7 +222,8 @@ def park(
 
     # A new hold was scheduled for its first event. Correct the holds whose first event was not stored after all.
     new_holds = first_events.keys() - last_positions.keys()
-    advance_holds(connection, consumer, [key for key in new_holds if first_events[key].event_id not in result.first])
+    wrongly_scheduled = [key_hash for key_hash in new_holds if first_events[key_hash].event_id not in result.first]
+    advance_holds(connection, consumer, wrongly_scheduled)
     return result
 
 
@@ -214,7 +237,11 @@ def insert_holds(
     on_conflict_update = dialect.on_conflict_update(connection, "key_hash, consumer", [updated_column])
 
     if dialect is POSTGRES:
-        records = [{"key_hash": key, "source": holds[key][0], **holds[key][1]._asdict()} for key in sorted(holds)]
+        records = []
+        for key_hash in sorted(holds):
+            source, schedule = holds[key_hash]
+            records.append({"key_hash": key_hash, "source": source, **schedule._asdict()})
+
         sql = f"""
             INSERT INTO pillarbox_inbox_hold (
                 key_hash, consumer, source, claim, missing_handler, is_retry,
@@ -294,7 +321,9 @@ def _insert_events(
 ) -> None:
     now = dialect_of(connection).now
     as_hex = connection.dialect.driver == "aiomysql"  # With PyMySQL 1.2, it does not accept bytes as parameters.
-    markers = ", ".join("UNHEX(?)" if as_hex and column == "payload" else "?" for column in _COLUMN_TYPES)
+    payload_marker = "UNHEX(?)" if as_hex else "?"
+    markers = ", ".join(payload_marker if column == "payload" else "?" for column in _COLUMN_TYPES)
+
     rows = [(position, _to_row(consumer, event, ascii_only, as_hex=as_hex)) for event, position in events]
     for chunk in chunked_by_weight(rows, _EVENTS_PER_INSERT, lambda item: _size_of(item[1]), STATEMENT_BYTES):
         values = []
@@ -355,6 +384,7 @@ def _to_row(consumer: str, event: NewEvent, ascii_only: bool, *, as_hex: bool) -
     headers = encode_json(event.headers)
     failure = event.failure
     cause, error, traceback = _format_errors(failure, ascii_only) if failure else (None, "", "")
+
     return {
         "key_hash": event.key_hash,
         "consumer": consumer,
@@ -381,8 +411,11 @@ def _to_row(consumer: str, event: NewEvent, ascii_only: bool, *, as_hex: bool) -
 def _format_name(name: str | None, ascii_only: bool) -> str | None:
     if name is None:
         return None
+
     is_plain = name.isascii() and name.isprintable()
-    return (name if is_plain else _escape(sanitize_text(name), ascii_only))[:_MAX_NAME_LENGTH]
+    if not is_plain:
+        name = _escape(sanitize_text(name), ascii_only)
+    return name[:_MAX_NAME_LENGTH]
 
 
 def _size_of(row: Mapping[str, Any]) -> int:
@@ -406,6 +439,7 @@ def record_failure(
     source = execute(connection, sql, event_id, consumer).scalar()
     if source is None:
         return False
+
     if new_hash != key_hash:
         insert_holds(connection, consumer, {new_hash: (source, Schedule.after(failure))})
 
@@ -491,10 +525,13 @@ def lock_holds(
         LIMIT {len(hashes)}
         {dialect.for_update(skip_locked=skip_locked)}
     """
-    return {
-        key_hash: Hold(key_hash, claim, crashes, missing_handler, None if overdue is None else -float(overdue), at)
-        for key_hash, claim, crashes, missing_handler, overdue, at in execute(connection, sql, consumer)
-    }
+
+    holds = {}
+    for key_hash, claim, crashes, missing_handler, overdue, scheduled_at in execute(connection, sql, consumer):
+        due_in = None if overdue is None else -float(overdue)
+        # The arguments are positional, because this runs for each parked event.
+        holds[key_hash] = Hold(key_hash, claim, crashes, missing_handler, due_in, scheduled_at)
+    return holds
 
 
 def find_locked_holds(connection: Connection, consumer: str, hashes: set[int]) -> set[int]:
@@ -535,13 +572,15 @@ def advance_holds(
     # This must be a separate statement after the lock. Within one DELETE ... WHERE NOT EXISTS, PostgreSQL would not
     # see an event that was parked while the DELETE waited for the lock, and that event would lose its hold.
     heads = read_first_events(connection, consumer, hashes, "p.event_id, p.state, p.attempts")
-    if empty := [key_hash for key_hash in hashes if key_hash not in heads]:
-        _delete(connection, consumer, "pillarbox_inbox_hold", "PRIMARY", "key_hash", empty)
+    empty = [key_hash for key_hash in hashes if key_hash not in heads]
+    if empty:
+        _delete(connection, consumer, table="pillarbox_inbox_hold", index="PRIMARY", column="key_hash", keys=empty)
 
     by_schedule: dict[Schedule, list[int]] = {}
     for key_hash, (event_id, state, attempts) in heads.items():
-        schedule = Schedule(None) if state == "DEAD" else Schedule.after(failures.get(event_id))
-        by_schedule.setdefault(schedule._replace(is_retry=is_retry(state, attempts)), []).append(key_hash)
+        schedule = Schedule(delay=None) if state == "DEAD" else Schedule.after(failures.get(event_id))
+        schedule = schedule._replace(is_retry=is_retry(state, attempts))
+        by_schedule.setdefault(schedule, []).append(key_hash)
 
     for schedule, group in by_schedule.items():
         schedule_holds(connection, consumer, group, schedule)
@@ -613,7 +652,14 @@ def select_position(connection: Connection, order: Literal["ASC", "DESC"]) -> st
 
 def delete_events(connection: Connection, consumer: str, event_ids: Sequence[str]) -> None:
     """Delete parked events whose holds are locked. The caller must then advance those holds."""
-    _delete(connection, consumer, "pillarbox_inbox_parked", "pillarbox_inbox_parked_event", "event_id", event_ids)
+    _delete(
+        connection,
+        consumer,
+        table="pillarbox_inbox_parked",
+        index="pillarbox_inbox_parked_event",
+        column="event_id",
+        keys=event_ids,
+    )
 
 
 def finish_events(connection: Connection, consumer: str, event_ids: Sequence[str], hashes: set[int]) -> set[int]:
@@ -643,7 +689,8 @@ def finish_events(connection: Connection, consumer: str, event_ids: Sequence[str
         ) IS NULL
         RETURNING key_hash
     """
-    return hashes.difference(execute(connection, sql, [*event_ids], consumer, consumer).scalars())
+    deleted_holds = execute(connection, sql, list(event_ids), consumer, consumer).scalars()
+    return hashes.difference(deleted_holds)
 
 
 def _delete(connection: Connection, consumer: str, table: str, index: str, column: str, keys: Sequence[object]) -> None:

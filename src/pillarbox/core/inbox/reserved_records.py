@@ -30,7 +30,7 @@ def reserve_name(consumer: str) -> NameReservation:
 
 @contextmanager
 def reserve_event_ids(event_ids: Collection[str]) -> Iterator[None]:
-    """Surround the application's code that handles these events."""
+    """Reserve these event IDs until the block ends. Run the application's handlers for these events inside it."""
     token = _current_event_ids.set(event_ids)
     try:
         yield
@@ -40,7 +40,11 @@ def reserve_event_ids(event_ids: Collection[str]) -> Iterator[None]:
 
 def refuse_reserved_records(consumer: str, event_ids: Iterable[str]) -> None:
     """Raise ReservedInboxRecordError (PB-063) if a handler would record its own event under a consumer's name."""
-    if consumer in _consumer_names and (reserved := set(_current_event_ids.get()).intersection(event_ids)):
+    if consumer not in _consumer_names:
+        return
+
+    reserved = set(_current_event_ids.get()).intersection(event_ids)
+    if reserved:
         raise ReservedInboxRecordError(
             f"A handler tried to record its event {min(reserved)!r} under {consumer!r}, which is a consumer's name."
             " That consumer would then skip the event, even if its handlers have not succeeded."

@@ -78,7 +78,8 @@ class WebhookReceiver:
     """
 
     def __init__(self, consumer: str, secret: str) -> None:
-        self._inbox, self._async_inbox = Inbox(consumer), AsyncInbox(consumer)
+        self._inbox = Inbox(consumer)
+        self._async_inbox = AsyncInbox(consumer)
         self.consumer = self._inbox.consumer
         self._keys = decode_secrets(secret, f"the webhook receiver {consumer!r}", min_bytes=_MIN_SECRET_BYTES)
 
@@ -101,9 +102,10 @@ class WebhookReceiver:
 
         by_name = {name.lower(): value for name, value in headers.items()}
         prefix = "svix" if "webhook-id" not in by_name and "svix-id" in by_name else "webhook"
-        webhook_id, timestamp, signatures = (
-            _read_header(by_name, f"{prefix}-{name}") for name in ("id", "timestamp", "signature")
-        )
+        webhook_id = _read_header(by_name, f"{prefix}-id")
+        timestamp = _read_header(by_name, f"{prefix}-timestamp")
+        signatures = _read_header(by_name, f"{prefix}-signature")
+
         # The signed text is ID.TIMESTAMP.BODY. If a body starts with a timestamp and a dot, the same signature is also
         # valid for the new ID "ID.TIMESTAMP" and the rest of the body.
         if any(part.isdecimal() and len(part) >= _TIMESTAMP_DIGITS for part in webhook_id.split(".")[1:]):
@@ -116,7 +118,8 @@ class WebhookReceiver:
         if not any(hmac.compare_digest(ours, theirs) for ours in expected for theirs in signatures.split()):
             raise InvalidWebhookError("No signature of the webhook matches.")
 
-        if not timestamp.isdecimal() or len(timestamp) > 20 or abs(time.time() - int(timestamp)) > _TOLERANCE_SECONDS:
+        is_number = timestamp.isdecimal() and len(timestamp) <= 20
+        if not is_number or abs(time.time() - int(timestamp)) > _TOLERANCE_SECONDS:
             raise InvalidWebhookError(
                 f"The webhook's timestamp is not within {_TOLERANCE_SECONDS} s of the current time.",
                 fix="Synchronize the clocks of the sender and the receiver.",
