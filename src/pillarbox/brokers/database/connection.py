@@ -55,8 +55,10 @@ def locate(location: Location) -> tuple[Database, str]:
     """Return the broker's database and table prefix. Raise InvalidUrlError (PB-002) if its URL is invalid."""
     if isinstance(location, OutboxDatabase):
         return location
+
     parsed = parse_url(location.partition("+")[2])
-    return parsed.difference_update_query(["table_prefix"]), str(parsed.query.get("table_prefix", ""))
+    table_prefix = str(parsed.query.get("table_prefix", ""))
+    return parsed.difference_update_query(["table_prefix"]), table_prefix
 
 
 def install_tables(url: str) -> list[str]:
@@ -98,12 +100,14 @@ class BrokerDatabase:
         )
         self.dialect = dialect_of(self.engine)
         self._transactions = Transactions(self.engine, tries=tries)
+
         self._open_pool = partial(shared_pool, database, timeout) if shared and self.dialect.has_server else None
         self._pool: SharedPool | None = None
         self._pool_lock = threading.Lock()
         self._stack = ExitStack()
         self._generation: object = None
         self._reports_failovers = False
+
         self.is_separate = not isinstance(location, OutboxDatabase)
         self._may_create_file = False
         if not self.dialect.has_server:
@@ -115,7 +119,8 @@ class BrokerDatabase:
 
     def report_failovers(self) -> None:
         """Fail once whenever a user of the shared pool has lost its connection. Ignore the losses until now."""
-        self._reports_failovers, self._generation = True, None
+        self._reports_failovers = True
+        self._generation = None
 
     def read(self, work: Callable[[Connection], T], *, periodic: bool = False) -> T:
         return self._run(work, transaction=False, periodic=periodic)
@@ -136,13 +141,15 @@ class BrokerDatabase:
 
     def create_file(self) -> None:
         """If the broker has a SQLite file of its own, create the file and the tables unless they exist."""
-        if self.is_separate and not self.dialect.has_server:
-            self._may_create_file = True
-            try:
-                if not self.query("SELECT 1 FROM sqlite_master WHERE name = 'pillarbox_broker_partition'"):
-                    self.write(_create_tables)
-            finally:
-                self._may_create_file = False
+        if not self.is_separate or self.dialect.has_server:
+            return
+
+        self._may_create_file = True
+        try:
+            if not self.query("SELECT 1 FROM sqlite_master WHERE name = 'pillarbox_broker_partition'"):
+                self.write(_create_tables)
+        finally:
+            self._may_create_file = False
 
     def close(self) -> None:
         """Close the connections. They are reopened on the next use."""
@@ -161,6 +168,7 @@ class BrokerDatabase:
             inode = os.stat(self._path).st_ino
         except FileNotFoundError:  # This also happens with a `file:` URI, which is then never checked.
             inode = None
+
         if record.info.setdefault("inode", inode) != inode:
             raise DisconnectionError("The SQLite file was deleted or replaced.")
 
@@ -170,12 +178,12 @@ class BrokerDatabase:
                 return self._transactions.write(work) if transaction else self._transactions.read(work)
 
             with self._pool_lock:
-                pool = self._pool = self._pool or self._stack.enter_context(self._open_pool())
+                pool = self._pool or self._stack.enter_context(self._open_pool())
+                self._pool = pool
 
             result = pool.run(partial(self._run_on_pool, pool, work), transaction=transaction, periodic=periodic)
             if isinstance(result, _Failover):
                 raise BrokerUnavailableError("A connection to the database was lost, or the server has changed.")
-
             return result
         except BrokerError:  # AccessDeniedError is both a database error and a broker error.
             raise
@@ -185,9 +193,11 @@ class BrokerDatabase:
             raise error_class(error.message, fix=error.fix) from error
 
     def _run_on_pool(self, pool: SharedPool, work: Callable[[Connection], T], connection: Connection) -> T | _Failover:
-        previous, self._generation = self._generation, pool.generation
+        previous = self._generation
+        self._generation = pool.generation
         if self._reports_failovers and previous not in (None, self._generation):
             return _Failover()  # An exception would make the pool discard a working connection.
+
         with temporary_naming(connection, naming_of(self.engine)):
             return work(connection)
 

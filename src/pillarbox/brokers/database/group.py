@@ -15,7 +15,6 @@ import threading
 import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
-from itertools import chain
 from math import inf
 from typing import Any, Final
 
@@ -105,13 +104,16 @@ class GroupMember:
         self.assignments: dict[int, Assignment] = {}
         self.at_latest = set[str]()
         self.peers = set[str]()
-        self.polled_at = self._heartbeat_due_at = 0.0
+        self.polled_at = 0.0
+        self._heartbeat_due_at = 0.0
         self.woken = threading.Event()
         self._changed = set[int]()  # the IDs of the partitions whose offsets have to be read
+
         self._database = database
         self.consumer = consumer
         self.topics = sorted(topics)
         self.lease = lease
+
         self.has_joined = False
         self._previous_ids: list[str] = []  # The IDs of this process whose rows may still exist.
         self.renewed_at = 0.0
@@ -121,7 +123,8 @@ class GroupMember:
     # Called by the monitor, from any thread
 
     def mark_changed(self, partition_ids: Collection[int]) -> None:
-        if own := [partition_id for partition_id in partition_ids if partition_id in self.assignments]:
+        own = [partition_id for partition_id in partition_ids if partition_id in self.assignments]
+        if own:
             self._changed.update(own)
             self.woken.set()
 
@@ -137,7 +140,10 @@ class GroupMember:
 
     @property
     def heartbeat_due_at(self) -> float:
-        """A heartbeat is needed only if the group changes, or if the monitor has not renewed the lease."""
+        """The monotonic time of the next heartbeat.
+
+        A heartbeat is needed only if the group changes, or if the monitor has not renewed the lease.
+        """
         return min(self._heartbeat_due_at, self.renewed_at + self.lease / 2)
 
     def readable(self) -> list[Assignment]:
@@ -153,7 +159,8 @@ class GroupMember:
 
     def reset(self) -> None:
         """Give up all partitions. The next heartbeat joins again, and continues at the committed offsets."""
-        self.has_joined, self._heartbeat_due_at = False, 0.0
+        self.has_joined = False
+        self._heartbeat_due_at = 0.0
         self.assignments = {}
         self._database.report_failovers()
 
@@ -171,13 +178,11 @@ class GroupMember:
             return
 
         self.peers = set(members)
-        wanted = {
-            self._partition_ids[topic, number]: (topic, number)
-            for topic in self.topics
-            for number in share_of(self.id, [member for member, topics in members.items() if topic in topics])
-        }
+        wanted = self._choose_partitions(members)
         self._release_unwanted(wanted)
-        if self.has_joined and (missing := {id_: wanted[id_] for id_ in wanted.keys() - self.assignments.keys()}):
+
+        missing = {partition_id: wanted[partition_id] for partition_id in wanted.keys() - self.assignments.keys()}
+        if self.has_joined and missing:
             try:
                 self._claim(missing)
             except BrokerError:
@@ -205,11 +210,16 @@ class GroupMember:
         Give up all partitions if the database contradicts this member's offsets. After a restore or a failover that has
         lost messages, their offsets are used again. A member that trusted its memory would skip the new messages.
         """
+        # Remove the IDs one by one, because the monitor may add more from another thread.
         changed = {self._changed.pop() for _ in range(len(self._changed))} & self.assignments.keys()
+
         selects = [_SELECT_MESSAGES] * len(parts)
-        values = [(part.next_offset, part.next_offset + count - 1, self.consumer, self.id, part.id) for part in parts]
-        parameters = [*chain.from_iterable(values)]
-        if others := changed - {part.id for part in parts}:
+        parameters: list[object] = []
+        for part in parts:
+            parameters += (part.next_offset, part.next_offset + count - 1, self.consumer, self.id, part.id)
+
+        others = changed - {part.id for part in parts}
+        if others:
             # This SELECT does not join the messages. For an empty range of offsets, MySQL would read all of them.
             selects.append(f"""
                 SELECT o.next_offset, p.next_offset, p.id, NULL, NULL, NULL, NULL
@@ -225,25 +235,31 @@ class GroupMember:
         for partition_id, committed, end in offsets:
             assignment = self.assignments[partition_id]
             assignment.end_offset = end
-            is_consistent &= committed == assignment.committed and assignment.next_offset <= end
+            if committed != assignment.committed or assignment.next_offset > end:
+                is_consistent = False
 
         if not is_consistent:
             # A stored offset can be beyond the end if the tables were not backed up at the same instant.
-            if beyond_end := [partition_id for partition_id, committed, end in offsets if committed > end]:
+            beyond_end = [partition_id for partition_id, committed, end in offsets if committed > end]
+            if beyond_end:
                 first_offset = "SELECT first_offset FROM pillarbox_broker_partition p WHERE p.id = partition_id"
                 self._update_own(f"next_offset = ({first_offset})", beyond_end)
-
             self._report_lost_partitions()
 
-        return [row[2:] for row in rows if row[3] is not None and row[3] < row[1]]
+        return [
+            (partition_id, offset, key, headers, payload)
+            for _committed, end, partition_id, offset, key, headers, payload in rows
+            if offset is not None and offset < end
+        ]
 
     def commit(self) -> None:
         """Store the offset of each partition's first unacknowledged message."""
-        offsets = {
-            assignment.id: offset
-            for assignment in self.assignments.values()
-            if (offset := min(assignment.in_flight, default=assignment.next_offset)) != assignment.committed
-        }
+        offsets = {}
+        for assignment in self.assignments.values():
+            offset = min(assignment.in_flight, default=assignment.next_offset)
+            if offset != assignment.committed:
+                offsets[assignment.id] = offset
+
         if offsets and self._update_own(f"next_offset = {case_sql('partition_id', offsets)}", offsets):
             for partition_id, offset in offsets.items():
                 self.assignments[partition_id].committed = offset
@@ -260,7 +276,8 @@ class GroupMember:
     def _join(self) -> None:
         self._database.report_failovers()
         for tries_left in reversed(range(_JOIN_TRIES)):
-            self.id, now = secrets.token_hex(12), time.monotonic()
+            self.id = secrets.token_hex(12)
+            now = time.monotonic()
             try:
                 self._database.write(self._register)
                 break
@@ -268,14 +285,17 @@ class GroupMember:
                 if not (tries_left and is_lock_conflict(error)):
                     raise
 
-        self.has_joined, self.renewed_at, self._previous_ids = True, now, [self.id]
+        # One statement, because the monitor reads `renewed_at` from another thread as soon as `has_joined` is set.
+        self.has_joined, self.renewed_at = True, now
+        self._previous_ids = [self.id]
 
     def _register(self, connection: Connection) -> None:
-        self._partition_ids = {
-            (topic, number): partition_id
-            for topic in self.topics
-            for number, partition_id in self._subscribe(connection, topic)
-        }
+        partition_ids = {}
+        for topic in self.topics:
+            for number, partition_id in self._subscribe(connection, topic):
+                partition_ids[topic, number] = partition_id
+        self._partition_ids = partition_ids
+
         for member_id in self._previous_ids:
             sql = "DELETE FROM pillarbox_broker_member WHERE consumer = ? AND member_id = ?"
             execute(connection, sql, self.consumer, member_id)
@@ -299,13 +319,16 @@ class GroupMember:
             JOIN pillarbox_broker_offset o ON o.partition_id = p.id
             WHERE o.consumer = ? AND p.topic = ?
         """
-        if len(rows := query(connection, sql, self.consumer, topic)) == PARTITIONS:
+        rows = query(connection, sql, self.consumer, topic)
+        if len(rows) == PARTITIONS:
             return rows
 
         # The locks keep a pruner from deleting messages until it can see this consumer's offsets.
-        rows = [(number, id_) for number, id_, _ in lock_partitions(connection, topic, range(PARTITIONS))]
-        in_topic = dialect.id_in(id_ for _, id_ in rows)
+        locked = lock_partitions(connection, topic, range(PARTITIONS))
+        rows = [(number, partition_id) for number, partition_id, _ in locked]
+        in_topic = dialect.id_in(partition_id for _, partition_id in rows)
         execute(connection, f"UPDATE pillarbox_broker_partition SET awaits_consumer = false WHERE {in_topic}")
+
         start = "next_offset" if topic in self.at_latest else "first_offset"
         sql = f"""
             INSERT INTO pillarbox_broker_offset (consumer, partition_id, next_offset, owner)
@@ -337,14 +360,25 @@ class GroupMember:
 
         members = {}
         for member_id, topics, renewed_at, lease_ms, expired in rows:
-            unchanged = self._peer_leases.seconds_unchanged(member_id, renewed_at, time.monotonic())
-            if expired and member_id != self.id and unchanged >= lease_ms / 1000 * GRACE_FRACTION:
+            seconds_unchanged = self._peer_leases.seconds_unchanged(member_id, renewed_at, time.monotonic())
+            grace_period = lease_ms / 1000 * GRACE_FRACTION
+            if expired and member_id != self.id and seconds_unchanged >= grace_period:
                 sql = f"DELETE FROM pillarbox_broker_member WHERE consumer = ? AND member_id = ? AND {is_expired}"
                 self._database.execute(sql, self.consumer, member_id)
             else:
                 members[member_id] = json.loads(topics)
 
         return members
+
+    def _choose_partitions(self, members: dict[str, list[str]]) -> dict[int, tuple[str, int]]:
+        """Return the topic and number of each partition that this member should read, by partition ID."""
+        wanted = {}
+        for topic in self.topics:
+            readers = [member for member, topics in members.items() if topic in topics]
+            for number in share_of(self.id, readers):
+                partition_id = self._partition_ids[topic, number]
+                wanted[partition_id] = (topic, number)
+        return wanted
 
     def _release_unwanted(self, wanted: Collection[int]) -> None:
         """Stop reading the other members' partitions. Release each when its messages are finished, or after a lease."""
@@ -391,7 +425,10 @@ class GroupMember:
         rows = self._database.query(sql, self.consumer)
         for partition_id, offset, owner in rows:
             if owner == self.id:
-                self.assignments[partition_id] = Assignment(partition_id, *partitions[partition_id], offset, offset)
+                topic, number = partitions[partition_id]
+                self.assignments[partition_id] = Assignment(
+                    partition_id, topic, number, committed=offset, next_offset=offset
+                )
                 self._changed.add(partition_id)
 
         if len(rows) < len(partitions):  # The consumer was retired just as this member joined.

@@ -7,7 +7,6 @@ import re
 from collections.abc import Collection, Iterator
 from contextlib import closing
 from functools import partial
-from itertools import takewhile
 from typing import Final
 
 from sqlalchemy import Connection
@@ -53,7 +52,11 @@ def prune(location: Location, keep: float, batch: int) -> Iterator[int]:
 
     with closing(BrokerDatabase(location, _TIMEOUT)) as database:
         for partition_id, first, needed in partitions:
-            while first < needed and (end := _find_expired(database, partition_id, needed, keep, first, batch)):
+            while first < needed:
+                end = _find_expired(database, partition_id, needed=needed, keep=keep, first=first, limit=batch)
+                if not end:
+                    break
+
                 yield database.write(partial(_delete_messages, partition_id=partition_id, first=first, end=end))
                 first = end
 
@@ -68,14 +71,28 @@ def _find_expired(database: BrokerDatabase, partition_id: int, needed: int, keep
         ORDER BY message_offset
         LIMIT ?
     """
-    rows = [*takewhile(lambda row: row[2] >= keep, database.query(sql, partition_id, first, needed, limit))]
-    return int(rows[count_within_bytes([row[1] for row in rows], _MAX_DELETED_BYTES) - 1][0]) + 1 if rows else 0
+
+    offsets = []
+    sizes = []
+    for offset, size, age in database.query(sql, partition_id, first, needed, limit):
+        is_expired = age >= keep
+        if not is_expired:
+            break
+        offsets.append(offset)
+        sizes.append(size)
+
+    if not offsets:
+        return 0
+
+    count = count_within_bytes(sizes, _MAX_DELETED_BYTES)
+    return int(offsets[count - 1]) + 1
 
 
 def _delete_messages(connection: Connection, partition_id: int, first: int, end: int) -> int:
     # A new consumer locks the partition while it subscribes, so the check after this lock sees every consumer.
     lock = f"SELECT id FROM pillarbox_broker_partition WHERE id = ?{dialect_of(connection).for_update()}"
     query(connection, lock, partition_id)
+
     sql = f"SELECT p.first_offset, {_FIRST_NEEDED_OFFSET} FROM pillarbox_broker_partition p WHERE p.id = ?"
     ((current_first, needed),) = query(connection, sql, partition_id)
     if end > needed or not first <= current_first < end:
@@ -92,11 +109,13 @@ def _delete_messages(connection: Connection, partition_id: int, first: int, end:
 def describe_consumer(location: Location, name: str) -> dict[str, int | None]:
     """Return the number of waiting messages per topic, or None while the consumer runs."""
     with closing(BrokerDatabase(location, _TIMEOUT)) as database:
-        return {
-            topic: None if members else waiting
-            for consumer, topic, members, waiting, *_ in database.read(list_subscriptions)
-            if consumer == name
-        }
+        subscriptions = database.read(list_subscriptions)
+
+    waiting_by_topic = {}
+    for subscription in subscriptions:
+        if subscription.consumer == name:
+            waiting_by_topic[subscription.source] = None if subscription.members else subscription.waiting
+    return waiting_by_topic
 
 
 def retire(location: Location, name: str, keep: Collection[str] = ()) -> list[str]:
@@ -119,13 +138,17 @@ def retire(location: Location, name: str, keep: Collection[str] = ()) -> list[st
             execute(connection, delete_offsets, name, topic)
 
         # A frozen process must join again when it continues, because its offsets are gone.
+        is_expired = lease_expired_sql(dialect_of(connection))
         execute(connection, f"DELETE FROM pillarbox_broker_member WHERE consumer = ? AND {is_expired}", name)
         return stopped
 
     with closing(BrokerDatabase(location, _TIMEOUT)) as database:
-        is_expired = lease_expired_sql(database.dialect)
+        topics = database.write(delete_subscriptions)
+
         sql = "UPDATE pillarbox_broker_partition SET awaits_consumer = false WHERE topic = ? AND awaits_consumer"
-        return database.write(delete_subscriptions) + ([name] if database.execute(sql, name) else [])
+        if database.execute(sql, name):
+            topics.append(name)
+        return topics
 
 
 def erase(location: Location, aggregate_type: str, aggregate_id: str, *, dry_run: bool = False) -> set[str]:
@@ -148,15 +171,17 @@ def erase(location: Location, aggregate_type: str, aggregate_id: str, *, dry_run
     """
 
     with closing(BrokerDatabase(location, _TIMEOUT)) as database:
-        for id_, first, end in database.query("SELECT id, first_offset, next_offset FROM pillarbox_broker_partition"):
+        partitions = database.query("SELECT id, first_offset, next_offset FROM pillarbox_broker_partition")
+        for partition_id, first, end in partitions:
             for low in range(first, end, _SCAN_SIZE):
-                for offset, text in database.query(select, id_, low, low + _SCAN_SIZE - 1, pattern):
+                for offset, text in database.query(select, partition_id, low, low + _SCAN_SIZE - 1, pattern):
                     headers = json.loads(text)
                     if (headers.get(AGGREGATE_TYPE), headers.get(AGGREGATE_ID)) != (aggregate_type, aggregate_id):
                         continue
 
-                    event_ids.add(event_id := headers.get(ID, ""))
+                    event_id = headers.get(ID, "")
+                    event_ids.add(event_id)
                     if not dry_run:
-                        database.execute(update, json.dumps({ID: event_id}), b"", id_, offset)
+                        database.execute(update, json.dumps({ID: event_id}), b"", partition_id, offset)
 
     return event_ids

@@ -60,7 +60,8 @@ class DatabasePublisher(Publisher):
         self._timeout = timeout
         self._database = BrokerDatabase(location, timeout / 2, tries=1, shared=True)
         self._identity = _identify(self._database)
-        self._configured_max_bytes = self._max_bytes = max_record_bytes
+        self._configured_max_bytes = max_record_bytes
+        self._max_bytes = max_record_bytes
         self._is_checked = False
         self._restores: RestoreDetector | None = None
 
@@ -116,7 +117,8 @@ class DatabasePublisher(Publisher):
             outcome: Outcome | None = self._find_rejection(message)
             if outcome is not None or blocked_keys:
                 key = batch.ordering_key(index)
-                outcome = batch.outcomes[index] = blocked_keys.get(key) or outcome
+                outcome = blocked_keys.get(key) or outcome
+                batch.outcomes[index] = outcome
                 if outcome is not None:
                     blocked_keys.block(key, message)
 
@@ -147,8 +149,11 @@ class DatabasePublisher(Publisher):
         is_small = sum(len(record.body) for record in records) <= _MAX_SINGLE_STATEMENT_BYTES
         try:
             published_before = self._restores.check() if self._restores else 0
-            positions = self._database.read(append_at_once) if is_small and self._database.dialect is POSTGRES else []
-            positions = positions or self._database.write(append_in_transaction)
+            positions = []
+            if is_small and self._database.dialect is POSTGRES:
+                positions = self._database.read(append_at_once)
+            if not positions:
+                positions = self._database.write(append_in_transaction)
         except BrokerError as error:
             outcomes: Sequence[Outcome] = [to_unavailable(error)] * len(records)
             if may_repeat and time.monotonic() - started_at < self._timeout / 20:
@@ -175,12 +180,13 @@ class DatabasePublisher(Publisher):
             )
 
         # With escaping, a character of the headers takes up to 14 bytes, and a byte of the payload up to 2.
-        if (size := len(message.payload) + 7 * len(message.headers or "")) > self._max_bytes:
+        size = len(message.payload) + 7 * len(message.headers or "")
+        if size > self._max_bytes:
             reason = f"too large for the database broker: {size:,} bytes, the limit is {self._max_bytes:,}"
             is_server_limit = self._max_bytes < self._configured_max_bytes
-            return Rejected(
-                reason + ("; increase max_allowed_packet" if is_server_limit else ""), scope="event", certain=True
-            )
+            if is_server_limit:
+                reason += "; increase max_allowed_packet"
+            return Rejected(reason, scope="event", certain=True)
 
         return None
 
@@ -197,8 +203,13 @@ def _identify(database: BrokerDatabase, schema: str = "") -> BrokerIdentity:
     else:
         options = url.query  # Drivers also accept the address as options, which a Unix socket requires.
         host = options.get("unix_socket") or options.get("host") or url.host or "localhost"
-        address = f"{host}:{options.get('port') or url.port or 'default'}".lower()
+        port = options.get("port") or url.port or "default"
+        address = f"{host}:{port}".lower()
         name = str(options.get("dbname") or url.database)
 
-    details = (name, prefix and f"table prefix {prefix}", schema and f"schema {schema}")
-    return BrokerIdentity(SCHEME, (address,), namespace=", ".join(filter(None, details)))
+    details = [name] if name else []
+    if prefix:
+        details.append(f"table prefix {prefix}")
+    if schema:
+        details.append(f"schema {schema}")
+    return BrokerIdentity(SCHEME, (address,), namespace=", ".join(details))

@@ -29,7 +29,9 @@ class RestoreDetector:
 
     def __init__(self, broker: BrokerDatabase, broker_name: str, outbox: BrokerDatabase, relay_id: str) -> None:
         self.outbox = outbox
-        self._broker, self.broker_name, self._relay_id = broker, broker_name, relay_id
+        self._broker = broker
+        self.broker_name = broker_name
+        self._relay_id = relay_id
         self._expected: int | None = None
         self._store_at = 0.0
 
@@ -39,12 +41,14 @@ class RestoreDetector:
         Call this before publishing, because new messages would hide the loss.
         """
         # Get the expected number first. Another relay or thread may be raising both numbers.
-        if (expected := self._expected) is None:
+        expected = self._expected
+        if expected is None:
             row = self.outbox.read(lambda connection: read_state(connection, "broker_database", "broker_messages"))
             name, count = row or (None, 0)
             expected = count if name == self.broker_name else 0
 
-        published = int(self._broker.query("SELECT SUM(next_offset) FROM pillarbox_broker_partition")[0][0] or 0)
+        ((total,),) = self._broker.query("SELECT SUM(next_offset) FROM pillarbox_broker_partition")
+        published = int(total or 0)
         if published < expected:
             lost = counted(expected - published, "message")
             change = f"found that {self.broker_name} has lost at least {lost}"

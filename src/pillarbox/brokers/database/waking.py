@@ -46,9 +46,12 @@ class GroupMonitor:
     def __init__(self, database: Database, table_prefix: str) -> None:
         self._members: set[GroupMember] = set()
         self._running = threading.Lock()
-        self._checked_at = self._renewed_at = self._polled_at = -inf
+        self._checked_at = -inf
+        self._renewed_at = -inf
+        self._polled_at = -inf
         self._active_at = time.monotonic()
         self._is_alone = False
+
         self._stack = ExitStack()
         self._subscription = self._stack.enter_context(
             listener.subscribe(database, Naming(table_prefix)(CHANNEL_SQL), self._on_notify)
@@ -68,7 +71,9 @@ class GroupMonitor:
     @property
     def due_at(self) -> float:
         """The monotonic time at which `query_if_due` has work."""
-        return inf if self._running.locked() else min(self._check_due_at(), self._poll_due_at())
+        if self._running.locked():
+            return inf
+        return min(self._check_due_at(), self._poll_due_at())
 
     def record_activity(self) -> None:
         self._active_at = time.monotonic()
@@ -80,10 +85,13 @@ class GroupMonitor:
 
         members = [member for member in self._members.copy() if member.has_joined]
         try:
-            now = self._polled_at = time.monotonic()
+            now = time.monotonic()
+            self._polled_at = now
             if now >= self._check_due_at():
                 renews = now >= self._renewed_at + self._renewal_interval()
-                self._checked_at, self._renewed_at = now, now if renews else self._renewed_at
+                self._checked_at = now
+                if renews:
+                    self._renewed_at = now
                 if members:
                     self._check(database, members, renews=renews)
             elif members:
@@ -93,7 +101,6 @@ class GroupMonitor:
             self._subscription.listener.reconnect()
             for member in members:  # Each member finds out for itself whether it is affected.
                 member.request_heartbeat()
-
             raise
         finally:
             self._running.release()
@@ -114,11 +121,13 @@ class GroupMonitor:
     def _on_notify(self, payloads: Collection[str]) -> None:
         if not payloads or NEW_MEMBER in payloads:
             self._checked_at = -inf
+
         partition_ids = {int(payload) for payload in payloads if payload.isdecimal() and len(payload) < 20}
         for member in self._members.copy():
             member.mark_changed(partition_ids)
 
     def _check(self, database: BrokerDatabase, members: Sequence[GroupMember], *, renews: bool) -> None:
+        """Compare the members' state with the tables. If ``renews`` is True, also renew their leases."""
         by_id = {member.id: member for member in members}
         now = time.monotonic()
         consumers = sorted({member.consumer for member in members})
@@ -142,10 +151,14 @@ class GroupMonitor:
         parameters = [*topics, *by_id, *consumers]
 
         # A lease counts from the member's latest poll, so a consumer that hangs loses it although the others run.
-        polls = {id_: member.polled_at for id_, member in by_id.items() if member.polled_at > member.renewed_at}
+        polls = {
+            member_id: member.polled_at for member_id, member in by_id.items() if member.polled_at > member.renewed_at
+        }
         renewed_kind = ""
         if polls and renews:
-            ages = " ".join(f"WHEN '{id_}' THEN {min(0.0, at - now):.3f}" for id_, at in polls.items())
+            ages = " ".join(
+                f"WHEN '{member_id}' THEN {min(0.0, polled_at - now):.3f}" for member_id, polled_at in polls.items()
+            )
             renewed_at = database.dialect.now_plus(f"CASE member_id {ages} END")
             if database.dialect is POSTGRES:
                 sql = f"""
@@ -179,9 +192,9 @@ class GroupMonitor:
                 by_id[member_id].record_renewal(member_id, min(now, polls[member_id]))
 
             if kind == "member":
-                groups[consumer][member_id] = bool(first)
+                groups[consumer][member_id] = bool(first)  # whether the lease is overdue
             elif kind == "offsets":
-                offsets[member_id] = int(first), int(second)
+                offsets[member_id] = (int(first), int(second))  # their number and their sum
 
         self._is_alone = all(len(group) == 1 for group in groups.values())
         _compare_ends(members, rows)
@@ -206,15 +219,21 @@ def _select_ends(members: Sequence[GroupMember]) -> tuple[str, list[str]]:
 def _compare_ends(members: Sequence[GroupMember], rows: Sequence[tuple[Any, ...]]) -> None:
     ends = {int(partition_id): end for kind, _, _, partition_id, end in rows if kind == "end"}
     for member in members:
-        member.mark_changed(
-            [id_ for id_, part in member.assignments.copy().items() if ends.get(id_) != part.end_offset]
-        )
+        assignments = member.assignments.copy()
+        changed = [
+            partition_id for partition_id, part in assignments.items() if ends.get(partition_id) != part.end_offset
+        ]
+        member.mark_changed(changed)
 
 
 def _compare_group(member: GroupMember, is_expired: Mapping[str, bool], offsets: tuple[int, int]) -> None:
-    """``offsets`` is the number and the sum of the stored offsets that name the member as their owner."""
+    """Wake a member if its group or its offsets differ from the tables.
+
+    ``offsets`` is the number and the sum of the stored offsets that name the member as their owner.
+    """
     if is_expired.keys() != member.peers or any(is_expired.values()):
         member.request_heartbeat()
+
     assignments = member.assignments.copy()
     if offsets != (len(assignments), sum(part.committed for part in assignments.values())):
         member.mark_changed(assignments)
