@@ -120,7 +120,9 @@ def _find(connection: Connection, postgres_query: str, mysql_lock_waits: Sequenc
 
 def _find_on_postgres(connection: Connection, query: str) -> list[BlockingSession]:
     return [
-        BlockingSession(pid, user or "the server", float(seconds), sql or "", f"SELECT pg_terminate_backend({pid:d});")
+        BlockingSession(
+            pid, user or "the server", float(seconds), _flatten(sql or ""), f"SELECT pg_terminate_backend({pid:d});"
+        )
         for pid, user, seconds, sql in connection.execute(text(query))
     ]
 
@@ -129,7 +131,9 @@ def _find_on_mysql(connection: Connection, lock_waits: Sequence[str]) -> list[Bl
     sessions = _fetch_if_available(connection, _MYSQL_SESSIONS)
     # The sessions that wait for a table lock. If no blocker is found, one of them is reported, without a session ID.
     table_waiters = {
-        session_id: BlockingSession(None, "", float(seconds), f"{state}: {sql[:200]}", "SHOW FULL PROCESSLIST;")
+        session_id: BlockingSession(
+            None, "", float(seconds), f"{state}: {_flatten(sql)[:200]}", "SHOW FULL PROCESSLIST;"
+        )
         for session_id, _, seconds, sql, state, same_database in sessions
         if same_database
         and "pillarbox_" in (sql or "").replace("pillarbox_inbox_", "")
@@ -142,11 +146,16 @@ def _find_on_mysql(connection: Connection, lock_waits: Sequence[str]) -> list[Bl
     blockers = []
     for session_id, user, seconds, sql, _, _ in sessions:
         if session_id in blocker_ids:
-            statement = (sql or last_statements.get(session_id) or "")[:500]
+            statement = _flatten(sql or last_statements.get(session_id) or "")[:500]
             blockers.append(BlockingSession(session_id, user, float(seconds or 0), statement, f"KILL {session_id:d};"))
 
     # If the server does not reveal the blocking session, describe a waiting one instead.
     return blockers or [*table_waiters.values()][:1]
+
+
+def _flatten(sql: str) -> str:
+    """Put a statement on one line, because a finding shows it as one line of evidence."""
+    return " ".join(sql.split())
 
 
 def _fetch_if_available(connection: Connection, sql: str) -> Sequence[Any]:
