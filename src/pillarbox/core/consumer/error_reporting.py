@@ -38,9 +38,14 @@ _PROGRAMMING_ERRORS: Final = (ArithmeticError, AssertionError, AttributeError, L
 
 def format_reason(error: BaseException) -> str:
     """Format an error as one line that is safe to log and to store."""
-    text = f"{type(error).__name__}: {error_text(error)}" if str(error) else type(error).__name__
+    text = type(error).__name__
+    if str(error):
+        text += f": {error_text(error)}"
+
     line = _make_storable(" ".join(mask_text(text).split()))
-    return line if len(line) <= MAX_REASON_LENGTH else line[: MAX_REASON_LENGTH - 1] + "…"
+    if len(line) > MAX_REASON_LENGTH:
+        return line[: MAX_REASON_LENGTH - 1] + "…"
+    return line
 
 
 def format_traceback(error: BaseException) -> str:
@@ -53,9 +58,14 @@ def format_traceback(error: BaseException) -> str:
 def skip_to_handler(first: TracebackType | None) -> TracebackType | None:
     """Skip the frames that call the handler. Keep them all if the error did not pass through the application."""
     entry = first
-    while entry and str(entry.tb_frame.f_globals.get("__name__")).partition(".")[0] in _CALLING_PACKAGES:
+    while entry:
+        module = str(entry.tb_frame.f_globals.get("__name__"))
+        package = module.partition(".")[0]
+        if package not in _CALLING_PACKAGES:
+            return entry
         entry = entry.tb_next
-    return entry or first
+
+    return first
 
 
 def _make_storable(text: str) -> str:
@@ -73,6 +83,7 @@ def is_bug(error: BaseException) -> bool:
     """
     if type(error).__module__ != "builtins" or isinstance(error, OSError | UnicodeError | MemoryError | ImportError):
         return False
+
     modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
     is_raised_here = bool(modules) and modules[-1].startswith("pillarbox.")
     return isinstance(error, Exception) and (is_raised_here or isinstance(error, _PROGRAMMING_ERRORS))
@@ -85,16 +96,19 @@ class InternalErrors:
         self._consumer = consumer
         self._lock = threading.Lock()
         self._limiter = LogRateLimiter()
-        self._latest, self._latest_at = "", 0.0
+        self._latest = ""
+        self._latest_at = 0.0
 
     @property
     def problem(self) -> str:
         """The latest error while it keeps occurring, for health checks. Otherwise an empty string."""
-        return self._latest if time.monotonic() - self._latest_at < 5 * INTERNAL_ERROR_RETRY_SECONDS else ""
+        is_recent = time.monotonic() - self._latest_at < 5 * INTERNAL_ERROR_RETRY_SECONDS
+        return self._latest if is_recent else ""
 
     def record(self, error: BaseException) -> float:
         """Log an error, and return the seconds to wait before the next try."""
         with self._lock:
+            # Assign both together, because `problem` reads them without the lock.
             self._latest, self._latest_at = f"internal error: {format_reason(error)}", time.monotonic()
             if self._limiter.allow(type(error).__name__, self._latest_at) is not None:
                 template = "consumer %s: %s; it will try again. If the traceback ends in Pillarbox, please report it"
@@ -135,9 +149,11 @@ class DatabaseOutage:
         self.last_failure_at = self._monotonic()
         if classify_error(error) is not ErrorKind.LOCK_CONFLICT:
             self.last_unavailable_at = self.last_failure_at
+
         if not self._failures:
             self._started_at = self.last_failure_at
         self._failures += 1
+
         self._tracker.record_failure(describe_database_error(error), 0.0)
         return retry.OUTAGE_RETRY.delay(self._failures, random.random())
 

@@ -11,7 +11,10 @@ from pillarbox.core.inbox import gaps
 
 
 class InboxGapLog(GapLog):
-    """The methods raise DatabaseError. The consumer sets ``connections`` whenever it opens a source."""
+    """A `GapLog` in the inbox's tables.
+
+    The methods raise DatabaseError. The consumer sets ``connections`` whenever it opens a source.
+    """
 
     connections: SharedConnections
 

@@ -74,6 +74,7 @@ class RunningConsumer:
         self._ready = threading.Event()
         self._error: BaseException | None = None
         self._start_waits_for_ready = start_timeout != 0  # A timeout of 0 makes start() return immediately.
+
         self._thread = create_thread(target=self._main, args=(run,), name=f"pillarbox-consumer-{name}", daemon=True)
         self._thread.start()
         if self._start_waits_for_ready:
@@ -151,7 +152,8 @@ class RunningConsumer:
             run(self._ready.set)
         except BaseException as error:  # noqa: BLE001 - raised again in the thread that waits for this one
             # If neither start() nor stop() is about to raise the error, it could go unnoticed for weeks, so log it.
-            if not self._stop.is_set() and (self._ready.is_set() or not self._start_waits_for_ready):
+            will_be_raised = self._stop.is_set() or (not self._ready.is_set() and self._start_waits_for_ready)
+            if not will_be_raised:
                 template = "consumer %s has ended with an error and no longer applies events: %s"
                 # A PillarboxError explains its cause and its fix, which a traceback would only make harder to find.
                 _log.error(template, self._name, error, exc_info=not isinstance(error, PillarboxError))

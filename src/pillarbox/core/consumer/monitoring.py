@@ -72,9 +72,11 @@ class Instruments:
 
         # `calls` has (handler, received event) pairs. The span uses only the ID, source and headers, which are
         # the same in every pair.
-        with start_process_span(self.broker_scheme, self.consumer, [event.calls[0][1] for event in events]) as span:
+        received = [event.calls[0][1] for event in events]
+        with start_process_span(self.broker_scheme, self.consumer, received) as span:
             results = apply()
-            for result in results.values() if isinstance(results, dict) else [results]:
+            outcomes = results.values() if isinstance(results, dict) else [results]
+            for result in outcomes:
                 if isinstance(result, Failed | PartlyCommitted | DatabaseFailure):
                     # The error message may contain personal data, so record only the exception type.
                     mark_failed(span, type(result.error).__qualname__)
@@ -126,13 +128,15 @@ def evaluate_health(state: LoopState, now: datetime, *, running: bool, paused: b
         problems.append(f"a handler is still running {state.seconds_overdue:.0f} s after it was interrupted")
 
     live = running and max(seconds_since_poll, state.seconds_overdue) <= NOT_LIVE_AFTER_SECONDS
-    lag = max([0.0, *(event_age(incoming, now) for incoming in state.buffered)])
+    ages = [event_age(incoming, now) for incoming in state.buffered]
+    lag = max([0.0, *ages])
     details = {"paused": paused, "buffered": len(state.buffered), "lag_seconds": lag}
-    return Health(live, not problems, tuple(problems), details)
+    return Health(live=live, ready=not problems, problems=tuple(problems), details=details)
 
 
 def event_age(incoming: IncomingMessage, now: datetime) -> float:
     try:
-        return (now - datetime.fromisoformat(to_plain(incoming.headers)[OCCURRED_AT])).total_seconds()
+        occurred_at = datetime.fromisoformat(to_plain(incoming.headers)[OCCURRED_AT])
+        return (now - occurred_at).total_seconds()
     except (KeyError, ValueError, TypeError):  # a malformed message, which the processor reports
         return 0.0

@@ -65,6 +65,7 @@ class _ScanLock:
             if stopping.is_set():
                 yield False
                 return
+
         try:
             yield True
         finally:
@@ -88,7 +89,6 @@ def prune_in_background(runtime: ConsumerContext, retention: RetentionConfig) ->
         while not stopping.is_set():
             if runtime.health().ready:
                 prune_if_due(runtime, retention, stopping, share=_BACKGROUND_SHARE, min_pause=pause)
-
             stopping.wait(pause)
 
     thread = create_thread(target=run, name=f"pillarbox-pruner-{runtime.name}", daemon=True)
@@ -131,7 +131,8 @@ def prune_if_due(
 
             engine = create_own_engine(database, pool_size=1, timeouts=Timeouts(lock=1))
             try:
-                _Scan(runtime, retention, engine, stopping, position, share).run(min_pause)
+                scan = _Scan(runtime, retention, engine, stopping=stopping, position=position, share=share)
+                scan.run(min_pause)
             finally:
                 engine.dispose()
     except Exception as error:  # noqa: BLE001 - no error of pruning may stop the consumer
@@ -164,7 +165,10 @@ class _Scan:
 
     def run(self, min_pause: float) -> None:
         try:
-            problem = self._delete_expired() if self._skip_to_expired() else ""
+            problem = ""
+            if self._skip_to_expired():
+                problem = self._delete_expired()
+
             delete = partial(delete_history, keep=max(HISTORY_SECONDS, self._settings.keep), limit=self._settings.batch)
             while not self._stopping.is_set() and self._database.write(delete):
                 self._stopping.wait(0.1)
@@ -172,7 +176,6 @@ class _Scan:
             with suppress(DatabaseError):  # The caller logs the first error.
                 self._save_position(pause=0)  # Another process of the consumer may succeed.
                 self._database.write(partial(save_outcome, consumer=self._name, problem=_describe(error)))
-
             raise
 
         if self._stopping.is_set():
@@ -185,10 +188,11 @@ class _Scan:
 
     def _skip_to_expired(self) -> bool:
         """Advance to the first batch that could be deleted. Without one, there is no need to connect to the broker."""
-        return any(self._run_steps(InboxPruner(self._engine, self._settings, dry_run=True, after=self._position)))
+        pruner = InboxPruner(self._engine, self._settings, dry_run=True, after=self._position)
+        return any(self._run_steps(pruner))
 
     def _delete_expired(self) -> str:
-        """Return why nothing was deleted, or an empty string."""
+        """Delete the expired records. Return why nothing was deleted, or an empty string."""
         # The consumer's other processes may read other sources, and they share its records.
         beats = self._database.read(partial(heartbeats.read, consumer=self._name))
         sources = set(self._runtime.sources)
@@ -201,10 +205,13 @@ class _Scan:
         message_age = self._read_oldest_message_age(sorted(sources))
         # A database clock that has jumped forward makes the records look older, but not the broker's messages.
         clock_lead = max(0.0, (self._database.read(clock.read) - datetime.now(UTC)).total_seconds())
+
         settings = replace(self._settings, keep=message_age + self._requeue_window + clock_lead)
         entry_id = str(uuid5(NAMESPACE_OID, f"{self._name} {datetime.now(UTC):%F}"))  # One audit entry for each day.
         action = Action("prune", f"inbox records older than {age(settings.keep)}", self._name, "retention", entry_id)
-        if sum(self._run_steps(InboxPruner(self._engine, settings, action=action, after=self._position))):
+        pruner = InboxPruner(self._engine, settings, action=action, after=self._position)
+        deleted = sum(self._run_steps(pruner))
+        if deleted:
             return ""
 
         return f"The broker can still deliver messages that are up to {age(message_age)} old."
@@ -229,7 +236,9 @@ class _Scan:
         for message in runtime.loop_state().buffered:
             if message.payload is not None:  # Another producer's message may have only the time at which it was parsed.
                 continue
-            if (seconds := event_age(message, datetime.now(UTC))) > received_ages.get(message.source, 0.0):
+
+            seconds = event_age(message, datetime.now(UTC))
+            if seconds > received_ages.get(message.source, 0.0):
                 received_ages[message.source] = seconds
 
         at_least = self._settings.keep - self._requeue_window

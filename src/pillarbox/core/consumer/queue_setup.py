@@ -40,7 +40,7 @@ def has_own_queues(consumer: ConsumerContext) -> bool:
 def _group_by_adapter(
     consumers: Mapping[ConsumerContext, ConsumerSettings],
 ) -> Iterable[tuple[ResolvedBroker, list[ConsumerQueue]]]:
-    """Different URLs can lead to the same server, so each adapter gets all of its queues in one call."""
+    """Group the consumers' queues by adapter, not by URL, because different URLs can lead to the same server."""
     groups: dict[BrokerAdapter, tuple[ResolvedBroker, list[ConsumerQueue]]] = {}
     for consumer, settings in consumers.items():
         broker = consumer.broker
@@ -93,6 +93,9 @@ class QueueSetup:
             for report in reports:
                 log_change(report, gaps[report.consumer])
 
-            self._errors = errors = {report.consumer: report.error for report in reports if report.error}
-            self._pending = {consumer: value for consumer, value in self._pending.items() if consumer.name in errors}
+            errors = {report.consumer: report.error for report in reports if report.error}
+            self._errors = errors
+            self._pending = {
+                consumer: settings for consumer, settings in self._pending.items() if consumer.name in errors
+            }
             self._attempts += 1

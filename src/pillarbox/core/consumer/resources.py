@@ -26,7 +26,8 @@ class Resource(Generic[T]):
     """
 
     def __init__(self, consumer: str, factory: ResourceFactory[T]) -> None:
-        self._label = f"The resource {getattr(factory, '__qualname__', type(factory).__name__)!r} of {consumer!r}"
+        name = getattr(factory, "__qualname__", type(factory).__name__)
+        self._label = f"The resource {name!r} of {consumer!r}"
         self._factory = factory
         self._values: list[T] = []  # There are two if a test calls deliver_to() while the consumer runs.
 
@@ -96,7 +97,10 @@ def _hold_on_loop(
             if opened.done() and not must_close.is_set():
                 stop()
 
-            (closed if opened.done() else opened).set_exception(error)
+            if opened.done():
+                closed.set_exception(error)
+            else:
+                opened.set_exception(error)
 
     task = asyncio.run_coroutine_threadsafe(hold(), loop)
     try:

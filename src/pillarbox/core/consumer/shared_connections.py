@@ -74,7 +74,9 @@ class SharedConnections:
     def create_inbox(self, borrower: Borrower | None, watchdog: HandlerWatchdog | None = None) -> InboxConnection:
         """Return a worker's `InboxConnection`. A synchronous SQLite engine keeps using its own pool."""
         uses_pools = self._has_server or self.engine.dialect.is_async
-        return self._connection_class(self.engine, watchdog, borrower if uses_pools else None)
+        if not uses_pools:
+            borrower = None
+        return self._connection_class(self.engine, watchdog, borrower)
 
     def with_parking_connection(self, work: Callable[[InboxConnection], T]) -> T:
         """Call ``work`` from any thread, without waiting for anything that a handler can block."""
@@ -140,7 +142,8 @@ class AsyncSharedConnections(SharedConnections):
     def close(self) -> None:
         pools = {self.handler_loop: self.handler_pool, self.parking_loop: self.parking_pool}
         try:
-            for future in [start_on_loop(loop, pool.close) for loop, pool in pools.items() if not loop.is_closed()]:
+            futures = [start_on_loop(loop, pool.close) for loop, pool in pools.items() if not loop.is_closed()]
+            for future in futures:
                 future.result(ASYNC_CLOSE_TIMEOUT_SECONDS)
         except TimeoutError:
             _log.error("could not close the database connections, because a handler is blocking the event loop")

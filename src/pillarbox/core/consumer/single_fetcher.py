@@ -105,7 +105,8 @@ class SingleFetcher:
 
     def _try_update(self, wanted: frozenset[str]) -> None:
         if self._pool is None:
-            self._held, self._held_until = wanted, inf
+            self._held = wanted
+            self._held_until = inf
             return
 
         try:
@@ -113,8 +114,10 @@ class SingleFetcher:
             self._outage.record_success()
         except Exception as error:  # noqa: BLE001 - a custom connection hook may raise anything
             # On SQLite, a renewal fails whenever a slow handler has the write lock.
-            if not (isinstance(error, DatabaseBusyError) and wanted == self._held):
-                self._outage.record_failure(error if isinstance(error, PillarboxError) else type(error).__name__, 0.0)
+            is_blocked_renewal = isinstance(error, DatabaseBusyError) and wanted == self._held
+            if not is_blocked_renewal:
+                reason = error if isinstance(error, PillarboxError) else type(error).__name__
+                self._outage.record_failure(reason, 0.0)
 
     def _update(self, pool: SharedPool, wanted: frozenset[str]) -> None:
         owner = self._owner
@@ -123,8 +126,14 @@ class SingleFetcher:
             self._held -= unwanted
             pool.run_periodic(partial(owner.release, queues=unwanted), writes=True)
 
-        free = wanted if wanted == self._held else wanted - pool.run_periodic(owner.find_taken)
-        held = frozenset(pool.run_periodic(partial(owner.acquire, queues=free), writes=True) if free else ())
+        free = wanted
+        if wanted != self._held:
+            free = wanted - pool.run_periodic(owner.find_taken)
+
+        held: frozenset[str] = frozenset()
+        if free:
+            held = frozenset(pool.run_periodic(partial(owner.acquire, queues=free), writes=True))
+
         for queue in sorted(wanted - held - self._taken):
             _log.info("consumer %s does not fetch from %s, which another of its processes reads", owner.consumer, queue)
 

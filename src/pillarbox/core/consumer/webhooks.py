@@ -48,8 +48,10 @@ class Endpoint:
         self._keys = decode_secrets(secret, owner, min_bytes=_MIN_SECRET_BYTES)
         self._headers = {"user-agent": "Pillarbox", "content-type": JSON}
         if authorization is not None:
-            self._headers["authorization"] = value = authorization.strip()
-            if "@" in self._url.raw_authority or not (value and value.isascii() and value.isprintable()):
+            value = authorization.strip()
+            self._headers["authorization"] = value
+            is_valid = value and value.isascii() and value.isprintable()
+            if "@" in self._url.raw_authority or not is_valid:
                 raise ConfigError(
                     f"The `authorization` of {owner} is invalid, or its URL has credentials too.",
                     fix="Use one line of ASCII text, such as `Bearer TOKEN`, and a URL without a user.",
@@ -59,7 +61,9 @@ class Endpoint:
             raise ConfigError(f"The timeout of {owner} is {timeout}.", fix="Pass a positive number of seconds.")
 
         self._timeout = timeout
-        self._tls = self._url.scheme == "http" or ssl.create_default_context()
+        self._tls: ssl.SSLContext | bool = True  # aiohttp's default
+        if self._url.scheme != "http":
+            self._tls = ssl.create_default_context()
         self._loops_by_process_id: dict[int, LoopThread] = {}
         self._lock = threading.Lock()
 
@@ -76,10 +80,13 @@ class Endpoint:
         await asyncio.wrap_future(self._start_request(event))
 
     def _start_request(self, event: Received[bytes]) -> Future[None]:
-        """Use the endpoint's own event loop. On a shared loop, DNS lookups that hang would block those of others."""
+        """Start a request on the endpoint's own event loop, where a DNS lookup that hangs blocks no other endpoint."""
         with self._lock:
-            if (loop := self._loops_by_process_id.get(os.getpid())) is None:
-                loop = self._loops_by_process_id[os.getpid()] = LoopThread("pillarbox-webhooks")
+            loop = self._loops_by_process_id.get(os.getpid())
+            if loop is None:
+                loop = LoopThread("pillarbox-webhooks")
+                self._loops_by_process_id[os.getpid()] = loop
+
         return loop.start(self._request(event))
 
     async def _request(self, event: Received[bytes]) -> None:
@@ -101,13 +108,17 @@ class Endpoint:
         raise WebhookFailedError(f"The endpoint did not accept the webhook: {problem}.")  # without aiohttp's exception
 
     async def _post(self, event: Received[bytes]) -> tuple[int, str]:
-        """Use a new connection, so that a surplus response cannot confirm the next event. The body is never read."""
+        """Post an event, and return the response's status and ``Retry-After`` header. Its body is never read.
+
+        Each request uses a new connection, so that a surplus response cannot confirm the next event.
+        """
         # Dots separate the ID, the timestamp and the body in the signed text.
         webhook_id = quote(event.id).replace(".", "%2E")
         timestamp = str(int(time.time()))
         body = _build_body(event)
         signature = " ".join(sign(self._keys, webhook_id, timestamp, body))
         headers = {"webhook-id": webhook_id, "webhook-timestamp": timestamp, "webhook-signature": signature}
+
         async with aiohttp.ClientSession(
             headers=self._headers,
             timeout=aiohttp.ClientTimeout(total=None),
@@ -135,21 +146,17 @@ def _build_body(event: Received[bytes]) -> bytes:
         with suppress(msgspec.DecodeError, UnicodeError, RecursionError):  # Then it is sent like any other bytes.
             data = msgspec.json.decode(event.payload.decode(), type=msgspec.Raw)  # exactly one value, unchanged
             return msgspec.json.encode({**envelope, "data": data})
+
     encoded = base64.b64encode(event.payload).decode()
     return msgspec.json.encode({**envelope, "contentType": event.content_type, "dataBase64": encoded})
 
 
 def _parse_url(text: str, schemes: tuple[str, ...], description: str) -> URL:
     with suppress(ValueError):  # Its message may contain the URL.
-        url = URL(text := text.strip(), encoded=True)  # Normalizing the URL could invalidate a token in it.
-        if (
-            url.scheme in schemes
-            and url.host
-            and url.port
-            and text.isascii()
-            and text.isprintable()
-            and " " not in text
-        ):
+        text = text.strip()
+        url = URL(text, encoded=True)  # Normalizing the URL could invalidate a token in it.
+        is_encoded = text.isascii() and text.isprintable() and " " not in text
+        if url.scheme in schemes and url.host and url.port and is_encoded:
             return url
 
     raise ConfigError(
@@ -162,8 +169,11 @@ def _find_proxy(url: URL) -> URL | None:
     variable = url.scheme if url.scheme in proxies else "all"
     if variable not in proxies or url.host in _LOCAL_HOSTS or proxy_bypass(f"{url.raw_host}:{url.port}"):
         return None
+
     text = proxies[variable]
-    return _parse_url(text if "://" in text else f"http://{text}", ("http",), f"The proxy in {variable.upper()}_PROXY")
+    if "://" not in text:
+        text = f"http://{text}"
+    return _parse_url(text, ("http",), f"The proxy in {variable.upper()}_PROXY")
 
 
 def _describe_error(error: Exception, timeout: float) -> str:

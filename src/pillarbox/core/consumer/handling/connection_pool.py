@@ -134,7 +134,9 @@ class ConnectionPool:
         An error of ``connect`` is raised only if the pool has no other connection. This does not depend on the kind of
         the error, because PostgreSQL's drivers do not all report a code for "too many connections".
         """
-        has_waited = has_tried = False
+        has_waited = False
+        has_tried = False
+        turn: Future[None] | None
         while True:
             with self._lock:
                 if self._free and borrower not in self._lent:
@@ -144,10 +146,12 @@ class ConnectionPool:
 
                 if self._may_connect(borrower, has_waited=has_waited):
                     self._waiting.pop(borrower, None)
-                    turn = self._lent[borrower] = None
+                    turn = None
+                    self._lent[borrower] = None
                     self._progress_at = time.monotonic()
                 else:
-                    turn = self._waiting[borrower] = Future()  # An existing key keeps its position.
+                    turn = Future()
+                    self._waiting[borrower] = turn  # An existing key keeps its position.
 
             if turn is None:
                 self._connect(borrower, connect, is_retry=has_tried)
@@ -159,10 +163,12 @@ class ConnectionPool:
     def _may_connect(self, borrower: Borrower, *, has_waited: bool) -> bool:
         if not self._lent or (has_waited and borrower.must_give_up()):
             return True
+
         now = time.monotonic()
         max_wait = OVERFLOW_WAIT_SECONDS if all(self._lent.values()) else SLOW_CONNECT_SECONDS
         is_stalled = has_waited and now - self._progress_at >= max_wait
-        return (is_stalled or borrower.has_own_limit or len(self._lent) < self.size) and now >= self._connect_after
+        may_grow = is_stalled or borrower.has_own_limit or len(self._lent) < self.size
+        return may_grow and now >= self._connect_after
 
     def _connect(self, borrower: Borrower, connect: Callable[[], OpenConnection], *, is_retry: bool) -> None:
         try:
@@ -172,7 +178,7 @@ class ConnectionPool:
             with self._lock:
                 del self._lent[borrower]
                 now = time.monotonic()
-                count = len(self._free) + sum(map(bool, self._lent.values()))
+                count = len(self._free) + sum(lent is not None for lent in self._lent.values())
                 # Another borrower's attempt may still succeed. Rely on that only once: if the server does not answer,
                 # some attempt is always in progress.
                 may_get_connection = count or (self._lent and not is_retry)
@@ -187,7 +193,8 @@ class ConnectionPool:
                 _log.warning(template, count, describe_database_error(error))
         else:
             with self._lock:
-                self._lent[borrower], self._connect_after = opened, 0.0
+                self._lent[borrower] = opened
+                self._connect_after = 0.0
                 self._progress_at = time.monotonic()
 
     def give_back(self, borrower: Borrower, *, is_closed: bool = False) -> None:
@@ -219,6 +226,7 @@ class ConnectionPool:
         with self._lock:
             while len(self._free) > keep and _is_unused(self._free[0]):
                 unused.append(self._free.pop(0))
+
         for opened in unused:
             opened.close(may_be_broken=True)
 

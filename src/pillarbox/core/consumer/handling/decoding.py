@@ -162,7 +162,9 @@ def decode_payload(message: Message, payload_type: Any) -> Any:
     """
     if payload_type is bytes:
         return message.payload
-    if (codec := find_codec(payload_type)) is not None and _may_have_format(message, codec):
+
+    codec = find_codec(payload_type)
+    if codec is not None and _may_have_format(message, codec):
         return _decode_with_codec(message, codec, payload_type)
     if is_json(message.content_type):
         return _decode_json(message, payload_type)
@@ -180,8 +182,11 @@ def _may_have_format(message: Message, codec: Codec) -> bool:
     """Return False if the body has another format. A binary decoder could otherwise read it as a wrong value."""
     if is_json(message.content_type):  # That is also the default for a message without a content type.
         return bool(message.payload) and not is_json_document(message.payload)
+
     # Producers use many names for one format, such as application/x-protobuf and application/vnd.google.protobuf.
-    name = codec.content_type.partition(";")[0].rpartition("/")[2].lower().removeprefix("x-")
+    media_type = codec.content_type.partition(";")[0]
+    subtype = media_type.rpartition("/")[2]
+    name = subtype.lower().removeprefix("x-")
     return any(part in message.content_type.lower() for part in (name, "application/octet-stream"))
 
 
@@ -214,7 +219,6 @@ def _decode_json(message: Message, payload_type: Any) -> Any:
                 f"The event has the older version {message.schema_version}. Convert it in a function with"
                 f" @upcaster({payload_type.__name__}, version={version}), or give the new fields default values."
             )
-
         raise
 
 

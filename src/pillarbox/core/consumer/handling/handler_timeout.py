@@ -87,7 +87,7 @@ class ThreadInterrupter:
 
 
 class GreenletInterrupter:
-    """Under gevent, a worker's thread is a greenlet. This raises an exception where that greenlet is waiting."""
+    """Raises an exception where a worker's greenlet is waiting. Under gevent, each worker's thread is a greenlet."""
 
     def __init__(self, cancel_statement: Callable[[], None]) -> None:
         import gevent
@@ -114,12 +114,15 @@ class GreenletInterrupter:
 
 def create_interrupter(cancel_statement: Callable[[], None]) -> Interrupter:
     """Return the interrupter for a synchronous handler that is about to run in the calling thread."""
-    interrupter_class = GreenletInterrupter if detect_monkey_patching() == "gevent" else ThreadInterrupter
-    return interrupter_class(cancel_statement)
+    if detect_monkey_patching() == "gevent":
+        return GreenletInterrupter(cancel_statement)
+    return ThreadInterrupter(cancel_statement)
 
 
 def _format_frames(frame: FrameType | None) -> str:
-    return _NO_STACK if frame is None else "".join(traceback.format_stack(frame, limit=40)).rstrip()
+    if frame is None:
+        return _NO_STACK
+    return "".join(traceback.format_stack(frame, limit=40)).rstrip()
 
 
 class TaskInterrupter:
@@ -154,9 +157,13 @@ class TaskInterrupter:
     def format_stack(self) -> str:
         frames: list[traceback.FrameSummary] = []
         coroutine = self._task.get_coro() if isinstance(self._task, asyncio.Task) else None
-        while coroutine is not None and (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        while coroutine is not None:
+            frame = getattr(coroutine, "cr_frame", None)
+            if frame is None:
+                break
             frames += traceback.extract_stack(frame, limit=1)
             coroutine = getattr(coroutine, "cr_await", None)
+
         return "".join(traceback.format_list(frames)).rstrip() or _NO_STACK
 
 
@@ -214,6 +221,7 @@ class HandlerWatchdog:
         if self.timeout is not None:
             name = f"pillarbox-handler-timeout-{self._consumer}"
             create_thread(target=self._watch_deadlines, args=(self.timeout,), name=name, daemon=True).start()
+
         try:
             yield
         finally:
@@ -225,6 +233,7 @@ class HandlerWatchdog:
         self._calls[id(call)] = call
         self.started_calls += 1
         interruption: BaseException | None = None
+
         try:
             try:
                 handler()
@@ -244,7 +253,9 @@ class HandlerWatchdog:
     def seconds_overdue(self) -> float:
         """Return the longest time for which a handler has kept running after its timeout. Any thread may call this."""
         now = time.monotonic()
-        return max((now - call.timed_out_at for call in list(self._calls.values()) if call.timed_out_at), default=0.0)
+        calls = list(self._calls.values())
+        overdue = [now - call.timed_out_at for call in calls if call.timed_out_at]
+        return max(overdue, default=0.0)
 
     def interrupt_all(self) -> None:
         """Interrupt every running handler, because the shutdown timeout has expired."""
@@ -269,9 +280,8 @@ class HandlerWatchdog:
             self._on_timeout()
 
         try:
-            call.interrupt(
-                HandlerTimeoutError(f"The handler {call.name} took longer than {timeout:g} s."), force=already_reported
-            )
+            error = HandlerTimeoutError(f"The handler {call.name} took longer than {timeout:g} s.")
+            call.interrupt(error, force=already_reported)
         except Exception:  # noqa: BLE001 - a driver error during cancellation must not stop the watchdog
             _log.exception("consumer %s: interrupting %s failed", self._consumer, call.name)
 

@@ -65,7 +65,6 @@ class Isolation:
             connection.invalidate(error)  # Its level is unknown now.
             if isinstance(error, connection.dialect.loaded_dbapi.Error):
                 raise level_error(error) from error
-
             raise
 
         self._level = level
@@ -84,15 +83,25 @@ def _has_snapshot_isolation(connection: Connection) -> bool:
     """Return whether REPEATABLE READ refuses to change a row that is newer than the transaction's snapshot."""
     if not is_mariadb(connection):
         return dialect_of(connection) is POSTGRES
+
     # The variable is on by default from MariaDB 11.6.2. Releases before 10.6.18 and 10.11.8 do not have it.
     row = connection.exec_driver_sql("SHOW VARIABLES LIKE 'innodb_snapshot_isolation'").first()
-    return row is not None and row[1] == "ON"
+    if row is None:
+        return False
+
+    _name, value = row
+    return bool(value == "ON")
 
 
 def _on_error(context: ExceptionContext) -> None:
-    """SQLAlchemy has this event only for a whole engine, so it is also called for the application's own connections."""
+    """Record a conflict on a consumer's connection.
+
+    SQLAlchemy has this event only for a whole engine, so it is also called for the application's own connections.
+    """
     connection = context.connection
     if connection is None or connection.closed or connection.invalidated:
         return
-    if (isolation := connection.info.get(_ISOLATION_KEY)) is not None:
+
+    isolation = connection.info.get(_ISOLATION_KEY)
+    if isolation is not None:
         isolation.record_error(context.original_exception)

@@ -54,7 +54,7 @@ class SavepointInboxConnection(InboxConnection):
         return connection.begin_nested()
 
     def _commit_listeners_writes(self, connection: Connection) -> None:
-        """Leave them in the test's transaction."""
+        """Leave the listeners' writes in the test's transaction."""
 
     def _roll_back(self, connection: Connection) -> None:
         if self.guard.left_open:

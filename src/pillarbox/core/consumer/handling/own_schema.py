@@ -47,15 +47,17 @@ def pin_inbox_schema(connection: Connection, is_handler_running: Callable[[], bo
     if schema is None:  # The inbox is not installed, which `InboxConnection.check` reports.
         return
 
-    connection.info[_RESTORE_KEY], qualifier = restore, quote(schema)
+    qualifier = quote(schema)
+    connection.info[_RESTORE_KEY] = restore
     connection.info[QUALIFY_KEY] = partial(_qualify_cached, schema=qualifier)
 
     @event.listens_for(connection, "before_cursor_execute", retval=True)
     def qualify_tables(_connection: Any, _cursor: Any, sql: str, parameters: Any, *_: Any) -> tuple[str, Any]:
         if is_handler_running():
             return sql, parameters
-
-        return (_qualify_cached if len(sql) <= MAX_CACHED_SQL_LENGTH else _qualify)(sql, qualifier), parameters
+        if len(sql) <= MAX_CACHED_SQL_LENGTH:
+            return _qualify_cached(sql, qualifier), parameters
+        return _qualify(sql, qualifier), parameters
 
 
 def find_inbox_table(connection: Connection) -> str:
@@ -63,8 +65,16 @@ def find_inbox_table(connection: Connection) -> str:
     dialect = dialect_of(connection)
     if not dialect.has_server:
         return INBOX_TABLE
-    sql, quote = (_FIND_POSTGRES_SCHEMA, '"') if dialect is POSTGRES else ("SELECT DATABASE()", "`")
-    if (schema := execute(connection, sql).scalar()) is None:
+
+    if dialect is POSTGRES:
+        sql = _FIND_POSTGRES_SCHEMA
+        quote = '"'
+    else:
+        sql = "SELECT DATABASE()"
+        quote = "`"
+
+    schema = execute(connection, sql).scalar()
+    if schema is None:
         return INBOX_TABLE
     return f"{quote}{schema.replace(quote, 2 * quote)}{quote}.{INBOX_TABLE}"
 

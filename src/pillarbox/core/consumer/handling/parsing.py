@@ -143,7 +143,8 @@ class MessageParser:
             except MalformedMessageError as error:  # Another release could parse it, so it keeps holding its key.
                 raise DeserializationError(error.message, fix=error.fix) from error
 
-            incoming, headers[CONTENT_TYPE] = incoming._replace(payload=parsed.payload), parsed.headers[CONTENT_TYPE]
+            incoming = incoming._replace(payload=parsed.payload)
+            headers[CONTENT_TYPE] = parsed.headers[CONTENT_TYPE]
 
         return incoming._replace(headers=headers, body=incoming.payload or b"")
 
@@ -162,7 +163,12 @@ class MessageParser:
             raise TombstoneError(f"A record on {incoming.source!r} has a null value and no event type.")
 
         headers[ID] = headers.get(ID) or incoming.headers.get(KAFKA_POSITION, "")
-        if missing := [name for name, header in (("event ID", ID), ("event type", TYPE)) if not headers.get(header)]:
+        missing = []
+        if not headers.get(ID):
+            missing.append("event ID")
+        if not headers.get(TYPE):
+            missing.append("event type")
+        if missing:
             raise MalformedMessageError(
                 f"A message on {incoming.source!r} has no {' and no '.join(missing)}.",
                 fix=f"Return the {' and the '.join(missing)} from a @consumer.message_parser function,"
@@ -181,7 +187,15 @@ class MessageParser:
 
         visible_headers = headers | incoming.headers
         visible_headers.pop(UNPARSED_AT, None)
-        message = ForeignMessage(payload, visible_headers, incoming.source, headers.get(ID), headers.get(TYPE), key)
+        message = ForeignMessage(
+            body=payload,
+            headers=visible_headers,
+            source=incoming.source,
+            id=headers.get(ID),
+            type=headers.get(TYPE),
+            key=key,
+        )
+
         result = self._call(self.function, message)
         if result.id is not None:
             headers[ID] = _to_text("id", result.id)
@@ -191,9 +205,13 @@ class MessageParser:
         if isinstance(result.payload, bytes):
             payload = result.payload
         elif result.payload is not None:
-            payload, headers[CONTENT_TYPE] = encode(result.payload, event_type=headers.get(TYPE, "")), JSON
+            payload = encode(result.payload, event_type=headers.get(TYPE, ""))
+            headers[CONTENT_TYPE] = JSON
 
-        return headers, payload, key if result.key is None else _to_text("key", result.key)
+        if result.key is not None:
+            key = _to_text("key", result.key)
+
+        return headers, payload, key
 
     def _call(self, function: ParseFunction, message: ForeignMessage) -> ParsedMessage:
         result = function(message)
@@ -214,9 +232,15 @@ class MessageParser:
 
 
 def _escape_key(incoming: IncomingMessage) -> IncomingMessage:
-    if incoming.key is None or (key := escape_key(incoming.key)) is incoming.key:
+    if incoming.key is None:
         return incoming
-    return incoming._replace(key=key, headers={name: text for name, text in incoming.headers.items() if name != KEY})
+
+    key = escape_key(incoming.key)
+    if key is incoming.key:
+        return incoming
+
+    headers = {name: text for name, text in incoming.headers.items() if name != KEY}
+    return incoming._replace(key=key, headers=headers)
 
 
 def _limit_size(incoming: IncomingMessage) -> IncomingMessage:
@@ -224,20 +248,26 @@ def _limit_size(incoming: IncomingMessage) -> IncomingMessage:
     if len(encode_json((incoming.headers, incoming.key))) <= MAX_RECEIVED_HEADERS_BYTES:
         return incoming
 
+    key = incoming.key
+    removed = []
     # Another producer's key is stored twice, so no message whose key is larger than this can be handled.
-    key = incoming.key if len(encode_json(incoming.key)) <= MAX_RECEIVED_HEADERS_BYTES // 2 else None
-    removed = [] if key is incoming.key else ["the key"]
+    if len(encode_json(key)) > MAX_RECEIVED_HEADERS_BYTES // 2:
+        key = None
+        removed.append("the key")
+
     sizes = {name: len(encode_json((name, text))) for name, text in incoming.headers.items() if name != ORIGINAL}
     headers = dict[str, str]()
     room = MAX_RECEIVED_HEADERS_BYTES // 4
     for name in sorted(sizes, key=lambda name: (name not in _KEPT_FIRST, sizes[name])):
         if sizes[name] <= room:
-            headers[name], room = incoming.headers[name], room - sizes[name]
+            headers[name] = incoming.headers[name]
+            room -= sizes[name]
         else:
             removed.append(f"the header {name[:50]!a} ({sizes[name]:,} bytes)")
 
-    more = f" and {len(removed) - 3:,} more headers" if len(removed) > 3 else ""
-    headers[_CUT_OFF] = ", ".join(removed[:3] or ["the original headers and key"]) + more
+    headers[_CUT_OFF] = ", ".join(removed[:3]) or "the original headers and key"
+    if len(removed) > 3:
+        headers[_CUT_OFF] += f" and {len(removed) - 3:,} more headers"
     if is_unparsed(headers):  # Its ID is derived from its content, so the removed parts must still count.
         headers[f"{_CUT_OFF}Hash"] = derive_id_from_content(incoming.headers, b"", incoming.key, incoming.source)
 

@@ -94,7 +94,8 @@ class SignatureReader:
 
             if role in ("event", "events"):
                 received = get_args(annotation)[0] if role == "events" else annotation
-                payload_type = get_args(received)[0] if get_args(received) else None
+                type_arguments = get_args(received)
+                payload_type = type_arguments[0] if type_arguments else None
 
             if role == "session" and annotation not in (Session, AsyncSession):
                 session_class = cast("type[Any]", annotation)
@@ -135,7 +136,9 @@ class SignatureReader:
             ) from error
 
         empty = inspect.Parameter.empty
-        parameters = [item for item in parameters if item.annotation is not empty or item.default is empty]
+        parameters = [
+            parameter for parameter in parameters if parameter.annotation is not empty or parameter.default is empty
+        ]
         if len(parameters) == 1 and parameters[0].annotation is empty:
             annotation = list[Received] if self._kind.batched else self._kind.event_class
             return [parameters[0].replace(annotation=annotation)]
@@ -179,7 +182,8 @@ class SignatureReader:
         if is_session or annotation in (Connection, AsyncConnection):
             is_async = issubclass(cast("type", annotation), (AsyncSession, AsyncConnection))
             if is_async is not kind.asynchronous:
-                actual, expected = ("asynchronous", "synchronous") if is_async else ("synchronous", "asynchronous")
+                actual = "asynchronous" if is_async else "synchronous"
+                expected = "synchronous" if is_async else "asynchronous"
                 raise InvalidHandlerError(
                     f"The parameter {parameter.name!r} of handler {self._name!r} is {actual}, but the consumer's "
                     f"engine is {expected}.",
@@ -199,7 +203,7 @@ class SignatureReader:
         )
 
     def _refuse_dependencies(self, supplied_names: Collection[str]) -> None:
-        """The handler would receive the ``Depends`` object of FastAPI or FastStream itself, and fail much later."""
+        """Refuse FastAPI's and FastStream's ``Depends``. The handler would receive that object, and fail much later."""
         for parameter in signature_of(self._function).parameters.values():
             markers = (parameter.default, *getattr(parameter.annotation, "__metadata__", ()))
             if parameter.name not in supplied_names and any(map(_is_dependency, markers)):
@@ -210,7 +214,8 @@ class SignatureReader:
                 )
 
     def _check_role_counts(self, roles: list[Role]) -> None:
-        event_parameters = roles.count("events" if self._kind.batched else "event")
+        event_role: Role = "events" if self._kind.batched else "event"
+        event_parameters = roles.count(event_role)
         if event_parameters != 1:
             raise InvalidHandlerError(
                 f"The handler {self._name!r} must take exactly one {self._kind.event_annotation} parameter, "
@@ -237,7 +242,9 @@ def function_name(function: object) -> str:
 
 
 def _routine_of(function: Callable[..., object]) -> object:
-    return function if inspect.isroutine(function) else getattr(function, "__call__", function)  # noqa: B004
+    if inspect.isroutine(function):
+        return function
+    return getattr(function, "__call__", function)  # noqa: B004
 
 
 def is_async_function(function: Callable[..., object]) -> bool:

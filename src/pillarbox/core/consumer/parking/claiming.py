@@ -78,7 +78,8 @@ class HoldClaimer:
     def search_after(self, seconds: float, kind: ClaimKind | None = None) -> None:
         """Look for due holds after ``seconds`` at the latest. Any thread may call this method."""
         if seconds < inf:
-            self._active_at = now = self._monotonic()
+            now = self._monotonic()
+            self._active_at = now
             with self._queue.workflow() as work:
                 work.budget.expect_hold(now + seconds, kind)
 
@@ -169,7 +170,11 @@ class HoldClaimer:
         for key_hash in missed & self._missed:
             self._skipped_until.setdefault(key_hash, self._monotonic() + POLL_SECONDS)
 
-        self._missed = self._missed | missed if missed else set()
+        if missed:
+            self._missed = self._missed | missed
+        else:
+            self._missed = set()
+
         return holds
 
     def _find_due(self, connection: Connection, limits: Mapping[ClaimKind, int], excluded: set[int]) -> list[int]:
@@ -189,7 +194,8 @@ class HoldClaimer:
             upcoming[ClaimKind.HELD] += [(key_hash, 0.0) for key_hash in hashes if key_hash not in excluded]
 
         for hold in scheduled:
-            upcoming[ClaimKind.RETRY if hold.is_retry else ClaimKind.HELD].append((hold.key_hash, hold.due_in))
+            kind = ClaimKind.RETRY if hold.is_retry else ClaimKind.HELD
+            upcoming[kind].append((hold.key_hash, hold.due_in))
 
         if spread:  # A process with a free worker would have taken a hold that has been due since its last poll.
             unwanted = sum(seconds < -POLL_SECONDS for _, seconds in upcoming[ClaimKind.HELD])
@@ -199,12 +205,14 @@ class HoldClaimer:
         result = []
         for kind, holds in upcoming.items():
             count = min(limits[kind], most)
-            oldest = holds[: count + spread if kind is ClaimKind.HELD else count]
-            due = [key_hash for key_hash, seconds in oldest if seconds <= 0]
-            due = random.sample(due, min(count, len(due)))
-            result += due
-            if len(holds) > len(due):
-                self.search_after(holds[len(due)][1], kind)
+            candidates = count + spread if kind is ClaimKind.HELD else count
+            due = [key_hash for key_hash, seconds in holds[:candidates] if seconds <= 0]
+            chosen = random.sample(due, min(count, len(due)))
+            result += chosen
+
+            if len(holds) > len(chosen):
+                _, next_due_in = holds[len(chosen)]
+                self.search_after(next_due_in, kind)
 
         return result
 
@@ -226,12 +234,20 @@ class HoldClaimer:
     def _review(self, connection: Connection) -> None:
         """Run the queries that are too expensive for every poll."""
         now = self._monotonic()
-        if now - self._reviewed_at < (POLL_SECONDS if self._capacity.problem else REVIEW_SECONDS):
+        interval = POLL_SECONDS if self._capacity.problem else REVIEW_SECONDS
+        if now - self._reviewed_at < interval:
             return
-        self._reviewed_at, usage = now, read_usage(connection, self._claimant.consumer)
+
+        usage = read_usage(connection, self._claimant.consumer)
+        self._reviewed_at = now
         self._capacity.update(usage)
-        self._awaited_handlers = self._find_awaited(connection) if usage.events else []
-        self._scheduled_in_future = self._claimant.find_scheduled_in_future(connection) if usage.events else []
+
+        if usage.events:
+            self._awaited_handlers = self._find_awaited(connection)
+            self._scheduled_in_future = self._claimant.find_scheduled_in_future(connection)
+        else:
+            self._awaited_handlers = []
+            self._scheduled_in_future = []
 
     def _find_awaited(self, connection: Connection) -> list[str]:
         names = self._claimant.find_missing_handlers(connection)
@@ -262,7 +278,10 @@ class HoldClaimer:
         return 0.0
 
     def _is_abandoned(self, hold: Hold, now: float) -> bool:
-        """The owner of an overdue claim gets time to renew it, after an outage too. It may not have crashed."""
+        """Return whether an overdue claim may be taken over. If not, skip its hold until then.
+
+        Its owner may not have crashed, so it gets time to renew the claim. An outage starts that time again.
+        """
         unchanged = self._expired_claims.seconds_unchanged(hold.key_hash, hold.scheduled_at, now)
         remaining = self._claimant.grace_period - min(unchanged, now - self._outage.last_failure_at)
         if remaining > 0:
@@ -315,10 +334,11 @@ class LeaseRenewer:
                 now = self._monotonic()
                 claims = work.claims.copy()
 
-            if not any(now - claim.renewed_at >= lease / 10 for claim in claims.values() if not claim.is_lost):
+            active = {key_hash: claim for key_hash, claim in claims.items() if not claim.is_lost}
+            if not any(now - claim.renewed_at >= lease / 10 for claim in active.values()):
                 continue
 
-            renew = partial(self._claimant.renew, hashes=[key for key, claim in claims.items() if not claim.is_lost])
+            renew = partial(self._claimant.renew, hashes=list(active))
             try:
                 renewed, lost = self._with_connection(partial(InboxConnection.write, work=renew))
             except Exception as error:  # noqa: BLE001 - the workers report an outage, and this thread must try again
@@ -354,7 +374,12 @@ def _park_parsed_messages(
     """
     remaining = []
     for hold in holds:
-        events = {parked.event_id: event for parked in hold.events if (event := _parse(parked, parser))}
+        events = {}
+        for parked in hold.events:
+            event = _parse(parked, parser)
+            if event:
+                events[parked.event_id] = event
+
         if not events:
             remaining.append(hold)
             continue
@@ -373,19 +398,31 @@ def _parse(parked: ParkedEvent, parser: MessageParser) -> NewEvent | None:
     if parked.is_recorded or not is_unparsed(parked.headers):
         return None
 
+    incoming = IncomingMessage(
+        source=parked.source, headers=parked.headers, body=parked.body, key=parked.key, position=None, redelivered=True
+    )
     try:
-        parsed = parser.parse(IncomingMessage(parked.source, parked.headers, parked.body, parked.key, None, True))
+        parsed = parser.parse(incoming)
     except MalformedMessageError:  # A worker reports the error, and makes the message a dead letter again.
         return None
 
     event_id = read_event_id(parsed.headers)
     key_hash = hash_event_id(event_id) if parsed.key is None else hash_key(parked.source, parsed.key)
-    return NewEvent(key_hash, event_id, parked.source, parked.origin, parsed.key, parsed.headers, parked.body)
+    return NewEvent(
+        key_hash=key_hash,
+        event_id=event_id,
+        source=parked.source,
+        origin=parked.origin,
+        key=parsed.key,
+        headers=parsed.headers,
+        body=parked.body,
+    )
 
 
 def _replace(connection: Connection, claimant: Claimant, key_hash: int, events: dict[str, NewEvent]) -> None:
     claimant.release(connection, [Release(key_hash, finished=[*events])])
     park(connection, claimant.consumer, [*events.values()])
+
     sql = (
         "INSERT INTO pillarbox_inbox_repair"
         " (consumer, event_id, new_event_id, action, acted_at, acted_by, reason, attempts, error)"

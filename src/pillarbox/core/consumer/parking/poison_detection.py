@@ -84,11 +84,14 @@ def is_crash_loop(connection: Connection, consumer: str) -> bool:
         f"SELECT {age}, report FROM pillarbox_inbox_consumer WHERE consumer = ?"
         f" ORDER BY seen_at DESC LIMIT {_MAX_HEARTBEATS}"
     )
+
     crashes = 0
     for seconds, text in execute(connection, sql, consumer):
         report = msgspec.json.decode(text, type=heartbeats.Report)
         if not report.stopped and seconds < MAX_RESTART_GAP_SECONDS:
-            crashes += seconds > 2 * interval or report.uptime < interval
+            is_silent = seconds > 2 * interval
+            if is_silent or report.uptime < interval:
+                crashes += 1
 
     return crashes > RESTARTS_BEFORE_DETECTION
 
@@ -110,6 +113,7 @@ class PoisonDetector:
         """Return whether newly fetched messages must be parked and claimed before they run, so that a crash counts."""
         if not (self._crash_loop and messages):
             return False
+
         now = self._monotonic()
         if self._track_until is None or any(message.redelivered or message.resumed for message in messages):
             self._track_until = now + TRACKING_SECONDS
@@ -124,7 +128,7 @@ class PoisonDetector:
         crashes = job.claim.crashes if job.claim else 0
         if crashes >= CRASHES_BEFORE_DEAD_LETTER:
             holds_key = self._context.failures.keep_order
-            failure = Failure(_DEAD_LETTER_REASON, job.attempts, None, holds_key=holds_key, cause="crash-loop")
+            failure = Failure(_DEAD_LETTER_REASON, job.attempts, delay=None, holds_key=holds_key, cause="crash-loop")
             return [(job, Park(failure))]
 
         if not self._enter(job, is_suspect=crashes >= CRASHES_BEFORE_ISOLATION):
@@ -140,14 +144,17 @@ class PoisonDetector:
         with self._lock:
             self._busy_workers -= 1
             if jobs[0] is self._suspect:
-                self._suspect, self._isolated_until = None, 0.0
+                self._suspect = None
+                self._isolated_until = 0.0
 
     def _enter(self, job: Job, *, is_suspect: bool) -> bool:
+        """Count a busy worker and return True, unless the job must wait because a suspect has to run alone."""
         with self._lock:
             if is_suspect or self._suspect is not None:
                 now = self._monotonic()
                 if is_suspect and job is not self._suspect:
-                    self._suspect, self._isolated_until = job, now + ISOLATION_TIMEOUT_SECONDS
+                    self._suspect = job
+                    self._isolated_until = now + ISOLATION_TIMEOUT_SECONDS
                 if now < self._isolated_until and (self._busy_workers or not is_suspect):
                     return False
                 if is_suspect:

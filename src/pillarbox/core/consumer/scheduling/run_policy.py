@@ -37,12 +37,16 @@ class RunPolicy:
         self.slots = Slots(limits)
         self.retries = RetryShare(scheduler, limits)
         self.running: dict[Job, None] = {}  # an ordered set
-        self.progress_at = self.handler_seconds = 0.0
+        self.progress_at = 0.0
+        self.handler_seconds = 0.0
         self._scheduler = scheduler
         self._turns = [  # The step that has waited longest for its turn comes first.
-            *(Step.APPLY_RETRY, Step.RUN_RETRY),
-            *(Step.APPLY_CLAIMED, Step.RUN_CLAIMED),
-            *(Step.APPLY_NEW, Step.RUN_CHECKED),
+            Step.APPLY_RETRY,
+            Step.RUN_RETRY,
+            Step.APPLY_CLAIMED,
+            Step.RUN_CLAIMED,
+            Step.APPLY_NEW,
+            Step.RUN_CHECKED,
         ]
 
     def choose_step(self, now: float, *, allow_transactions: bool) -> Step | None:
@@ -83,25 +87,35 @@ class RunPolicy:
         first = jobs[0]
         for job in jobs:
             del self.running[job]
+
         self.slots.release(atomic=first.atomic)
         if first.is_retry:
             self.retries.end(first, now)
         self.progress_at = now
 
     def record_success(self, job: Job, now: float) -> None:
-        self.handler_seconds += (now - job.started_at - self.handler_seconds) / _AVERAGED_JOBS
+        seconds = now - job.started_at
+        self.handler_seconds += (seconds - self.handler_seconds) / _AVERAGED_JOBS
 
     def request_worker(self, now: float, *, atomic: bool) -> bool:
         """Return whether a new event could start. Call this only if one waits, because it reserves a share."""
-        return self.slots.request(now, atomic=atomic, guaranteed=self._is_guaranteed(atomic, False))
+        return self.slots.request(now, atomic=atomic, guaranteed=self._is_guaranteed(atomic, is_retry=False))
 
     def is_stalled(self, now: float, *, atomic: bool) -> bool:
         """Return whether a waiting event should not expect a worker soon."""
         return now - self.progress_at > STALL_SECONDS and not self.request_worker(now, atomic=atomic)
 
     def can_start_transaction(self, now: float) -> bool:
-        first_jobs = (ready[0].jobs[0] for step in self._turns if (ready := self._scheduler.ready[step]))
-        return any(job.atomic and self._may_run(job, now) for job in first_jobs)
+        for step in self._turns:
+            queues = self._scheduler.ready[step]
+            if not queues:
+                continue
+
+            job = queues[0].jobs[0]
+            if job.atomic and self._may_run(job, now):
+                return True
+
+        return False
 
     def new_events_wait(self) -> bool:
         ready = self._scheduler.ready
@@ -114,9 +128,10 @@ class RunPolicy:
         return self.slots.request(now, atomic=job.atomic, guaranteed=self._is_guaranteed(job.atomic, is_retry))
 
     def _is_guaranteed(self, atomic: bool, is_retry: bool) -> bool:
-        """A consumer may run one handler with a transaction and one without, even if the shared limit is reached.
+        """Return whether a handler may start even if the shared limit is reached.
 
-        Otherwise, other consumers' slow handlers could stop it. For a new event, a running retry does not count.
+        A consumer may always run one handler with a transaction and one without. Otherwise, other consumers' slow
+        handlers could stop it. For a new event, a running retry does not count.
         """
         retries = 0 if is_retry else self.retries.slots.count(atomic=atomic)
         return self.slots.count(atomic=atomic) == retries
@@ -131,14 +146,15 @@ class RetryShare:
 
     def __init__(self, scheduler: Scheduler, limits: Limits) -> None:
         self.workers = halve(limits.workers)
-        self.slots = Slots(
-            Limits(
-                self.workers,
-                halve(limits.transactions),
-                shared_transactions=limits.shared_transactions and limits.shared_transactions.retries,
-                shared_others=limits.shared_others and limits.shared_others.retries,
-            )
+        shared_transactions = limits.shared_transactions.retries if limits.shared_transactions else None
+        shared_others = limits.shared_others.retries if limits.shared_others else None
+        retry_limits = Limits(
+            workers=self.workers,
+            transactions=halve(limits.transactions),
+            shared_transactions=shared_transactions,
+            shared_others=shared_others,
         )
+        self.slots = Slots(retry_limits)
         self._limits = limits
         self._scheduler = scheduler
         self._others_go_first_until = -inf
@@ -156,12 +172,18 @@ class RetryShare:
             self._others_go_first_until = now + (now - job.started_at)
 
     def _has_one_worker(self, *, atomic: bool) -> bool:
-        return (self._limits.transactions if atomic else self._limits.workers) == 1
+        workers = self._limits.transactions if atomic else self._limits.workers
+        return workers == 1
 
     def _others_wait(self) -> bool:
-        """An event that is being checked or claimed counts too, because it needs the worker in a moment."""
-        return any(
-            self._has_one_worker(atomic=job.atomic)
-            and not (job.is_retry or isinstance(job.queue.jobs[0].state, Postponed))
-            for job in self._scheduler
-        )
+        """Return whether an event that is not a retry needs the only worker.
+
+        An event that is being checked or claimed counts too, because it needs the worker in a moment.
+        """
+        for job in self._scheduler:
+            if not self._has_one_worker(atomic=job.atomic) or job.is_retry:
+                continue
+            if not isinstance(job.queue.jobs[0].state, Postponed):
+                return True
+
+        return False
