@@ -16,14 +16,16 @@ def list_checked(facts: Facts) -> Iterator[str]:
         yield gettext("the inbox (this database has no outbox)")
     if facts.has_outbox and facts.mode != "debezium" and "relays" not in facts.read_errors:
         yield ngettext("{n} relay", "{n} relays", len(facts.active_relays()))
+
     if names := _join(name for name, _ in facts.missed):
         yield gettext("a sample of the events for {names}", names=names)
     if names := _join(consumer.name for consumer in facts.consumers if consumer.subscription):
         yield gettext("the lag of {names}", names=names)
 
-    if names := _join(
+    with_known_handlers = (
         consumer.name for consumer in facts.consumers if consumer.heartbeats and not consumer.is_parked_unknown
-    ):
+    )
+    if names := _join(with_known_handlers):
         yield gettext("the handlers of {names}", names=names)
 
 
@@ -60,9 +62,8 @@ def list_not_checked(facts: Facts) -> Iterator[str]:
                 name=consumer.name,
             )
 
-    if names := _join(
-        consumer.name for consumer in facts.consumers if consumer.has_only_failed and not consumer.parked
-    ):
+    failing = (consumer.name for consumer in facts.consumers if consumer.has_only_failed and not consumer.parked)
+    if names := _join(failing):
         yield gettext("whether the handlers of {names} work: they have only failed in the last hour", names=names)
 
     if facts.forced_prune:
@@ -81,4 +82,6 @@ def list_not_checked(facts: Facts) -> Iterator[str]:
 
 def _join(names: Iterable[str]) -> str:
     unique = [*dict.fromkeys(names)]
-    return ", ".join(unique[:10]) + (", …" if len(unique) > 10 else "")
+    if len(unique) > 10:
+        return ", ".join(unique[:10]) + ", …"
+    return ", ".join(unique)

@@ -115,13 +115,19 @@ def find_blocking_sessions(connection: Connection) -> list[BlockingSession]:
 def _find(connection: Connection, postgres_query: str, mysql_lock_waits: Sequence[str]) -> list[BlockingSession]:
     if dialect_of(connection) is POSTGRES:
         return _find_on_postgres(connection, postgres_query)
-    return _find_on_mysql(connection, mysql_lock_waits) if dialect_of(connection) is MYSQL else []
+    if dialect_of(connection) is MYSQL:
+        return _find_on_mysql(connection, mysql_lock_waits)
+    return []
 
 
 def _find_on_postgres(connection: Connection, query: str) -> list[BlockingSession]:
     return [
         BlockingSession(
-            pid, user or "the server", float(seconds), _flatten(sql or ""), f"SELECT pg_terminate_backend({pid:d});"
+            session=pid,
+            user=user or "the server",
+            seconds=float(seconds),
+            statement=_flatten(sql or ""),
+            kill_statement=f"SELECT pg_terminate_backend({pid:d});",
         )
         for pid, user, seconds, sql in connection.execute(text(query))
     ]
@@ -129,25 +135,37 @@ def _find_on_postgres(connection: Connection, query: str) -> list[BlockingSessio
 
 def _find_on_mysql(connection: Connection, lock_waits: Sequence[str]) -> list[BlockingSession]:
     sessions = _fetch_if_available(connection, _MYSQL_SESSIONS)
+
     # The sessions that wait for a table lock. If no blocker is found, one of them is reported, without a session ID.
-    table_waiters = {
-        session_id: BlockingSession(
-            None, "", float(seconds), f"{state}: {_flatten(sql)[:200]}", "SHOW FULL PROCESSLIST;"
-        )
-        for session_id, _, seconds, sql, state, same_database in sessions
-        if same_database
-        and "pillarbox_" in (sql or "").replace("pillarbox_inbox_", "")
-        and (state or "").startswith("Waiting")
-        and state.endswith(" lock")
-    }
+    table_waiters = {}
+    for session_id, _, seconds, sql, state, same_database in sessions:
+        uses_outbox = same_database and "pillarbox_" in (sql or "").replace("pillarbox_inbox_", "")
+        if uses_outbox and state and state.startswith("Waiting") and state.endswith(" lock"):
+            table_waiters[session_id] = BlockingSession(
+                session=None,
+                user="",
+                seconds=float(seconds),
+                statement=f"{state}: {_flatten(sql)[:200]}",
+                kill_statement="SHOW FULL PROCESSLIST;",
+            )
+
     waits = [row for query in lock_waits for row in _fetch_if_available(connection, query)]
     blocker_ids = {blocker for blocker, _ in waits} - {waiter for _, waiter in waits} - table_waiters.keys()
     last_statements = dict(_fetch_if_available(connection, _MYSQL_LAST_STATEMENTS)) if blocker_ids else {}
+
     blockers = []
     for session_id, user, seconds, sql, _, _ in sessions:
         if session_id in blocker_ids:
             statement = _flatten(sql or last_statements.get(session_id) or "")[:500]
-            blockers.append(BlockingSession(session_id, user, float(seconds or 0), statement, f"KILL {session_id:d};"))
+            blockers.append(
+                BlockingSession(
+                    session=session_id,
+                    user=user,
+                    seconds=float(seconds or 0),
+                    statement=statement,
+                    kill_statement=f"KILL {session_id:d};",
+                )
+            )
 
     # If the server does not reveal the blocking session, describe a waiting one instead.
     return blockers or [*table_waiters.values()][:1]

@@ -34,27 +34,39 @@ Read = Callable[[Callable[[Connection], Any]], Any]
 def add_missed_events(facts: Facts, read_outbox: Read, inboxes: Mapping[str, Read]) -> Facts:
     """Return the facts with the result of the comparison. The keys of `inboxes` are the databases' names."""
     consumers = [consumer for consumer in facts.consumers if _has_no_lag(consumer, facts)]
-    if not (consumers and facts.has_outbox) or not (sample := read_outbox(partial(read_sample, now=facts.now))):
+    if not (consumers and facts.has_outbox):
+        return facts
+
+    sample = read_outbox(partial(read_sample, now=facts.now))
+    if not sample:
         return facts
 
     sent_between = facts.closed_at("consumer-missed-events"), facts.now - timedelta(seconds=GRACE_SECONDS)
-    results = {
-        (consumer.name, consumer.source): _compare(
-            consumer, sample, sent_between, read_outbox, inboxes[consumer.running[0].database]
+    results = {}
+    for consumer in consumers:
+        read_inbox = inboxes[consumer.running[0].database]
+        results[consumer.name, consumer.source] = _compare(
+            consumer, sample, sent_between, read_outbox=read_outbox, read_inbox=read_inbox
         )
-        for consumer in consumers
-    }
+
     return replace(facts, missed={key: result for key, result in results.items() if result is not None})
 
 
 def _has_no_lag(consumer: ConsumerFacts, facts: Facts) -> bool:
-    """An exchange can divide a destination between several queues of one consumer. An event may wait in any of them."""
-    destinations = set(consumer.subscription.destinations if consumer.subscription else ())
-    return consumer.should_have_all_events and all(
-        other.should_have_all_events
-        for other in facts.consumers
-        if other.name == consumer.name and other.subscription and destinations & {*other.subscription.destinations}
-    )
+    """Return True if the consumer has no lag in any queue that receives this source's destinations.
+
+    An exchange can divide a destination between several queues of one consumer. An event may wait in any of them.
+    """
+    if not consumer.should_have_all_events:
+        return False
+
+    destinations = consumer.subscription.destinations if consumer.subscription else ()
+    for other in facts.consumers:
+        if other.name == consumer.name and other.subscription:
+            shared_destinations = set(destinations) & set(other.subscription.destinations)
+            if shared_destinations and not other.should_have_all_events:
+                return False
+    return True
 
 
 def read_sample(connection: Connection, now: datetime) -> list[EventRow]:
@@ -79,8 +91,11 @@ def _compare(
         for event in sample
         if event.event_type in types and any(destination.name in names for destination in event.destinations)
     ]
+    if not events:
+        return None
+
     event_ids = [event.event_id for event in events]
-    received = events and read_inbox(partial(inbox.find_received, consumer=consumer.name, event_ids=event_ids))
+    received = read_inbox(partial(inbox.find_received, consumer=consumer.name, event_ids=event_ids))
     if not received:
         return None
 
@@ -90,18 +105,25 @@ def _compare(
     if deliveries is None:
         return None
 
-    (after, before), missed = sent_between, dict[str, MissedEvents]()
+    after, before = sent_between
+    missed: dict[str, MissedEvents] = {}
     for delivery in deliveries:
-        is_due = (
-            delivery.state == "SENT" and delivery.at and delivery.at < before and not (after and delivery.at < after)
-        )
-        if is_due and (since := gaps.get((delivery.event, delivery.destination))):
+        if delivery.state != "SENT" or not delivery.at:
+            continue
+        if delivery.at >= before or (after and delivery.at < after):
+            continue
+
+        since = gaps.get((delivery.event, delivery.destination))
+        if since:
             name = delivery.destination.name
-            first = missed.get(name, MissedEvents(name, 0, delivery.event.event_id, since))
+            first = missed.get(
+                name, MissedEvents(destination=name, events=0, example_id=delivery.event.event_id, since=since)
+            )
             missed[name] = first._replace(events=first.events + 1, since=min(since, first.since))
 
     # RabbitMQ counts fetched messages late, or not at all. The events that seem to be missing may be those messages.
-    if 0 < sum(group.events for group in missed.values()) <= sum(beat.report.buffered for beat in consumer.running):
+    missed_count = sum(group.events for group in missed.values())
+    if 0 < missed_count <= sum(beat.report.buffered for beat in consumer.running):
         return None
 
     return [*missed.values()]
@@ -117,7 +139,10 @@ def find_gaps(
     last_received: dict[tuple[str, Destination], datetime] = {}
     gaps = {}
     for event in events:
-        for destination in (destination for destination in event.destinations if destination.name in names):
+        for destination in event.destinations:
+            if destination.name not in names:
+                continue
+
             if event.event_id in received:
                 last_received[event.event_type, destination] = event.recorded_at
             elif since := last_received.get((event.event_type, destination)):

@@ -18,22 +18,27 @@ from pillarbox.ops.status.missed_events import Read, read_sample
 def add_misspelled_sources(facts: Facts, read_outbox: Read) -> Facts:
     """Return the facts with the misspelled sources. The outbox is read only if there is a similar name."""
     subscribed = {(consumer.name, consumer.source) for consumer in facts.consumers}
-    suspects = [
-        (consumer, intended)
-        for consumer in facts.consumers
-        if consumer.has_received_nothing and (intended := find_intended(consumer.source, facts.destinations))
-        if (consumer.name, intended) not in subscribed
-    ]
+    suspects = []
+    for consumer in facts.consumers:
+        if consumer.has_received_nothing:
+            intended = find_intended(consumer.source, facts.destinations)
+            if intended and (consumer.name, intended) not in subscribed:
+                suspects.append((consumer, intended))
+
     if not suspects:
         return facts
 
     used_earlier = read_outbox(read_known_destinations) or ()
     sample = read_outbox(partial(read_sample, now=facts.now)) or ()
     published = {(destination.name, event.event_type) for event in sample for destination in event.destinations}
-    misspelled = {
-        (consumer.name, consumer.source): intended
-        for consumer, intended in suspects
-        if consumer.source not in used_earlier
-        if any((intended, event_type) in published for event_type in consumer.heartbeats[0].report.event_types)
-    }
+
+    misspelled = {}
+    for consumer, intended in suspects:
+        if consumer.source in used_earlier:
+            continue
+
+        handled_types = consumer.heartbeats[0].report.event_types
+        if any((intended, event_type) in published for event_type in handled_types):
+            misspelled[consumer.name, consumer.source] = intended
+
     return replace(facts, misspelled=misspelled)

@@ -40,10 +40,14 @@ def remove_duplicates(outboxes: Sequence[OutboxHealth]) -> list[OutboxHealth]:
     """List a consumer's findings and counts only under the outbox in its own database, if both outboxes have them."""
     # If several outboxes share a database, the first one lists its consumers.
     owners = {outbox.status.facts.database: outbox.status for outbox in reversed(outboxes) if outbox.status}
-    return [
-        outbox._replace(status=_omit_listed_elsewhere(outbox.status, owners)) if outbox.status else outbox
-        for outbox in outboxes
-    ]
+
+    deduplicated = []
+    for outbox in outboxes:
+        if outbox.status:
+            deduplicated.append(outbox._replace(status=_omit_listed_elsewhere(outbox.status, owners)))
+        else:
+            deduplicated.append(outbox)
+    return deduplicated
 
 
 def _omit_listed_elsewhere(status: Status, owners: Mapping[str, Status]) -> Status:
@@ -78,7 +82,9 @@ def sort_worst_first(outboxes: Iterable[OutboxHealth]) -> list[OutboxHealth]:
     """Sort by state, and then by the age of the oldest waiting event. Outboxes without findings keep their order."""
 
     def rank(outbox: OutboxHealth) -> tuple[int, float]:
-        oldest_age = outbox.status.facts.total_counts.oldest_age if outbox.status and outbox.findings else None
-        return _STATES_WORST_FIRST.index(outbox.state), -(oldest_age or 0.0)
+        oldest_age = 0.0
+        if outbox.status and outbox.findings:
+            oldest_age = outbox.status.facts.total_counts.oldest_age or 0.0
+        return _STATES_WORST_FIRST.index(outbox.state), -oldest_age
 
     return sorted(outboxes, key=rank)

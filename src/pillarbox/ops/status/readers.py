@@ -58,7 +58,6 @@ class PartialReader:
         except tolerate as error:
             if time.monotonic() - started >= _SLOW_SECONDS:
                 self._slow_failures.append(error)
-
             self.errors[name] = error
             return default
 
@@ -107,7 +106,8 @@ class InboxReader(PartialReader):
     def read_essential(self, query: Callable[[Connection], T]) -> T | None:
         """Run a query about the consumers or their failures. If it fails, return None, and the inbox is unread."""
         result = self.read(self.name, query, None)
-        self._has_read_a_table |= result is not None
+        if result is not None:
+            self._has_read_a_table = True
         return result
 
     def read_heartbeats(self) -> list[heartbeats.Heartbeat]:

@@ -44,14 +44,16 @@ def add_consumers(
     resolve_broker: Callable[[], ResolvedBroker],
 ) -> Facts:
     """Return the facts with each consumer's state. `first_seen` is a sample of the outbox's destinations."""
-    since: dict[str, datetime] = {}
+    from_sample = [(destination.name, at) for destination, at in first_seen.items()]
     # The statistics add the destinations that are too rare for the sample. Their rows each cover one minute.
     from_stats = [(row.destination, row.at + timedelta(minutes=1)) for row in facts.stats if row.destination]
-    for name, at in [*((destination.name, at) for destination, at in first_seen.items()), *from_stats]:
+    since: dict[str, datetime] = {}
+    for name, at in from_sample + from_stats:
         since[name] = min(at, since.get(name, at))
 
     sampled = {destination.name for destination in first_seen}
-    destinations = {*first_seen, *(Destination(name) for name in since.keys() - sampled - {OTHER_DESTINATIONS})}
+    rare = since.keys() - sampled - {OTHER_DESTINATIONS}
+    destinations = {*first_seen, *(Destination(name) for name in rare)}
     if len(destinations) > _MAX_DESTINATIONS:  # for example, because each routing key contains an ID
         destinations = {Destination(destination.name) for destination in destinations}
 
@@ -66,9 +68,14 @@ def add_consumers(
     retired_at = {row.retired_name: row.acted_at for row in reversed(facts.responses) if row.retired_name}
     retired = [consumer for consumer in consumers if _is_retired(consumer, retired_at.get(consumer.name), facts)]
     consumers = [consumer for consumer in consumers if consumer not in retired]
-    consumed = {name for consumer in consumers if consumer.subscription for name in consumer.subscription.destinations}
-    consumed |= {consumer.source for consumer in consumers}
+
+    consumed = set()
+    for consumer in consumers:
+        consumed.add(consumer.source)
+        if consumer.subscription:
+            consumed.update(consumer.subscription.destinations)
     unconsumed = [name for name in report.searched if name not in consumed]
+
     return replace(
         facts,
         destinations=since,
@@ -87,7 +94,8 @@ def add_outdated_broker(facts: Facts, resolve_broker: Callable[[], ResolvedBroke
         return facts
 
     try:
-        if not (broker := resolve_broker()).is_separate_database:
+        broker = resolve_broker()
+        if not broker.is_separate_database:
             return facts
 
         with closing(BrokerDatabase(broker.url, _REVISION_TIMEOUT_SECONDS, tries=1)) as database:
@@ -97,7 +105,6 @@ def add_outdated_broker(facts: Facts, resolve_broker: Callable[[], ResolvedBroke
 
     if outdated is None or outdated in facts.outdated_tables:
         return facts
-
     return replace(facts, outdated_tables=[*facts.outdated_tables, outdated])
 
 
@@ -106,7 +113,10 @@ def _is_down_for_all_relays(facts: Facts) -> bool:
 
 
 def _is_retired(consumer: ConsumerFacts, retired_at: datetime | None, facts: Facts) -> bool:
-    """A retired consumer is monitored again once it sends a heartbeat, and while the broker lists a member."""
+    """Return True if an operator has retired the consumer, and it has not run since.
+
+    A retired consumer is monitored again once it sends a heartbeat, and while the broker lists a member.
+    """
     if retired_at is None or consumer.members:
         return False
     return all(beat.age > facts.age(retired_at) for beat in consumer.heartbeats)
@@ -131,10 +141,10 @@ def _ask_broker(
     if not destinations and not known:
         return SubscriptionReport(), schemes
 
-    report = _get_query(tuple(destinations[:_MAX_DESTINATIONS]), tuple(known), _connection_key(broker)).result(broker)
+    query = _get_query(tuple(destinations[:_MAX_DESTINATIONS]), tuple(known), _connection_key(broker))
+    report = query.result(broker)
     if len(destinations) > _MAX_DESTINATIONS:
         report = report._replace(problem=gettext("only {count} destinations were examined", count=_MAX_DESTINATIONS))
-
     return report, schemes
 
 

@@ -58,4 +58,12 @@ def collect_backlog(config: Config, inboxes: Sequence[Database] = ()) -> Backlog
         with open_monitor(config, inboxes) as monitor:
             return monitor.backlog()
     except DatabaseError as error:
-        return Backlog({}, {}, None, 0, 0, findings=[diagnose_database_error(error)], unread=["backlog"])
+        return Backlog(
+            states={},
+            holds={},
+            oldest_age=None,
+            relays=0,
+            unowned=0,
+            findings=[diagnose_database_error(error)],
+            unread=["backlog"],
+        )

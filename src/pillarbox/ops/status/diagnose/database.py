@@ -31,7 +31,14 @@ def diagnose_database_error(error: Exception | str) -> Finding:
         if isinstance(error, StatementRejectedError):
             advice = gettext("The database rejected a statement. Fix the problem named in its error message.")
 
-    return Finding(cause, "critical", title, advice, ["pillarbox config show"], [str(error)])
+    return Finding(
+        cause=cause,
+        severity="critical",
+        title=title,
+        advice=advice,
+        commands=["pillarbox config show"],
+        evidence=[str(error)],
+    )
 
 
 def check_revisions(facts: Facts) -> Iterator[Finding]:
@@ -41,18 +48,20 @@ def check_revisions(facts: Facts) -> Iterator[Finding]:
 
     commands = []
     for tables in facts.outdated_tables:
-        option = "" if tables.database == facts.database else f" --database {shlex.quote(tables.database)}"
-        commands.append(tables.command + option)
+        command = tables.command
+        if tables.database != facts.database:
+            command += f" --database {shlex.quote(tables.database)}"
+        commands.append(command)
 
     yield Finding(
-        "tables-outdated",
-        "critical",
-        gettext("The tables are older than this release"),
-        gettext(
+        cause="tables-outdated",
+        severity="critical",
+        title=gettext("The tables are older than this release"),
+        advice=gettext(
             "Relays and consumers of this release wait until you migrate the tables."
             " If Django or Alembic manages the tables, migrate with that tool."
         ),
-        commands,
+        commands=commands,
         evidence=[tables.description for tables in facts.outdated_tables],
     )
 
@@ -71,7 +80,9 @@ def check_read_errors(facts: Facts) -> Iterator[Finding]:
 
     title = gettext("Could not read: {parts}", parts=", ".join(facts.read_errors))
     severity: Severity = "critical" if facts.has_failed_inbox or _has_failed_outbox(facts) else "warning"
-    yield Finding("partial-view", severity, title, advice, [command], errors[:3])
+    yield Finding(
+        cause="partial-view", severity=severity, title=title, advice=advice, commands=[command], evidence=errors[:3]
+    )
 
 
 def _has_failed_outbox(facts: Facts) -> bool:
@@ -98,10 +109,10 @@ def check_locks(facts: Facts) -> Iterator[Finding]:
             evidence = f"its last statement: {lock.statement or 'not shown by this server'}"
 
         yield Finding(
-            "lock",
-            "critical",
-            title,
-            advice,
+            cause="lock",
+            severity="critical",
+            title=title,
+            advice=advice,
             commands=[lock.kill_statement],
             evidence=[evidence],
             since=facts.now - timedelta(seconds=lock.seconds),
@@ -118,12 +129,15 @@ def check_handler_locks(facts: Facts) -> Iterator[Finding]:
         handlers = (beat.report.time_limited for beat in beats if beat.database == database)
         waited = max((handler.seconds for handler in handlers if handler), default=0.0)
         for lock in locks:
-            if max(lock.seconds, waited) > GRACE_SECONDS:
+            seconds = max(lock.seconds, waited)
+            if seconds > GRACE_SECONDS:
                 yield Finding(
-                    "handler-stuck",
-                    "critical" if max(lock.seconds, waited) > CRITICAL_SECONDS else "warning",
-                    gettext("Session {id} ({user}) holds a lock that handlers need", id=lock.session, user=lock.user),
-                    gettext(
+                    cause="handler-stuck",
+                    severity="critical" if seconds > CRITICAL_SECONDS else "warning",
+                    title=gettext(
+                        "Session {id} ({user}) holds a lock that handlers need", id=lock.session, user=lock.user
+                    ),
+                    advice=gettext(
                         "Ask the session's owner to commit or roll back."
                         " Or terminate the session in an SQL client, which rolls back its transaction."
                     ),
@@ -162,10 +176,10 @@ def check_rewind(facts: Facts) -> Iterator[Finding]:
         )
 
     yield Finding(
-        "database-rewound",
-        "critical" if losses else "warning",
-        title,
-        advice,
+        cause="database-rewound",
+        severity="critical" if losses else "warning",
+        title=title,
+        advice=advice,
         commands=[
             f"pillarbox reconcile --since {count_rewound_minutes(facts)}m",
             "pillarbox ack database-rewound --resolved --reason TEXT",

@@ -12,10 +12,10 @@ def check_unconfirmed(facts: Facts) -> Iterator[Finding]:
     """Report that the connector or the scheduled `pillarbox debezium confirm` has stopped, so that the tables grow."""
     if facts.mode == "debezium" and not facts.is_between_runs() and not any(check_skipped(facts)):
         yield Finding(
-            "debezium-unconfirmed",
-            "critical",
-            gettext("Debezium's events are not being confirmed"),
-            gettext("They may not be in Kafka, and they are not pruned. Run this command every five minutes."),
+            cause="debezium-unconfirmed",
+            severity="critical",
+            title=gettext("Debezium's events are not being confirmed"),
+            advice=gettext("They may not be in Kafka, and they are not pruned. Run this command every five minutes."),
             commands=["pillarbox debezium confirm --connect URL && pillarbox prune"],
             evidence=[f"events have had no receipt for more than {MAX_UNCONFIRMED_SECONDS / 60:.0f} minutes"],
             since=min((partition.oldest for partition in facts.partitions if partition.oldest), default=None),
@@ -31,10 +31,10 @@ def check_skipped(facts: Facts) -> Iterator[Finding]:
     for incident in facts.incidents:
         if incident.kind == "debezium-skipped" and facts.mode == "debezium":
             yield Finding(
-                "debezium-skipped",
-                "critical",
-                gettext("Debezium skipped events that are not in Kafka"),
-                gettext("The events are still in the outbox. Fix the cause, then publish them with a snapshot."),
+                cause="debezium-skipped",
+                severity="critical",
+                title=gettext("Debezium skipped events that are not in Kafka"),
+                advice=gettext("The events are still in the outbox. Fix the cause, then publish them with a snapshot."),
                 commands=[
                     "pillarbox debezium register --snapshot --connect URL",
                     "pillarbox debezium confirm --connect URL",

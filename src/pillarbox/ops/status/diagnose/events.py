@@ -16,11 +16,15 @@ MAX_FINDINGS_PER_CAUSE: Final = 5
 def check_destinations(facts: Facts) -> Iterator[Finding]:
     """Report destinations that do not accept events although the broker is reachable."""
     backlogs = {backlog.name: backlog for backlog in facts.backlog.destinations} if facts.backlog else {}
-    groups = (group for group in facts.failures if group.state == "OUTAGE")
-    outages = {group.destination: (group.cause, group.error, group.since) for group in groups}
-    outages |= {
-        hold.destination: (hold.cause, hold.reason, hold.since) for hold in facts.holds if hold.mode == "outage"
-    }
+
+    outages = {}
+    for group in facts.failures:
+        if group.state == "OUTAGE":
+            outages[group.destination] = (group.cause, group.error, group.since)
+    for hold in facts.holds:
+        if hold.mode == "outage":
+            outages[hold.destination] = (hold.cause, hold.reason, hold.since)
+
     known = {*facts.known_destinations, *(consumer.source for consumer in facts.consumers)}
     for name, (stored_cause, error, since) in [*outages.items()][:MAX_FINDINGS_PER_CAUSE]:
         cause = stored_cause or "destination-rejects"
@@ -30,8 +34,11 @@ def check_destinations(facts: Facts) -> Iterator[Finding]:
             "{fix} Publishing then resumes, usually within 15 s. Waiting does not count as an attempt.", fix=fix
         )
         commands = [join(["pillarbox", "failures", "list", "--destination", name])]
+
         # Kafka answers "not authorized" for a topic that does not exist, unless the user may use that name.
-        if cause not in ("too-few-replicas", "unroutable") and (intended := find_intended(name, known)):
+        may_be_misspelled = cause not in ("too-few-replicas", "unroutable")
+        intended = find_intended(name, known) if may_be_misspelled else None
+        if intended:
             advice = gettext(
                 "Did you mean {intended!r}? Then correct the application and redirect the waiting events."
                 " Otherwise: {fix}",
@@ -53,11 +60,11 @@ def check_destinations(facts: Facts) -> Iterator[Finding]:
             cause = "destination-missing"
 
         yield Finding(
-            cause,
-            "critical",
-            title,
-            advice,
-            commands,
+            cause=cause,
+            severity="critical",
+            title=title,
+            advice=advice,
+            commands=commands,
             evidence=evidence,
             since=since,
             events=backlog.waiting if backlog else None,
@@ -84,8 +91,12 @@ def find_intended(name: str, known: Collection[str]) -> str | None:
 
     digits = [*filter(str.isdigit, name)]
     candidates = [other for other in known if [*filter(str.isdigit, other)] == digits]
-    differences, closest = min(((count_differences(other), other) for other in candidates), default=(0, None))
-    return closest if differences <= (2 if len(name) > 8 else 1) else None
+    if not candidates:
+        return None
+
+    differences, closest = min((count_differences(other), other) for other in candidates)
+    max_differences = 2 if len(name) > 8 else 1
+    return closest if differences <= max_differences else None
 
 
 def _describe_outage(name: str, cause: str) -> tuple[str, str]:
@@ -140,11 +151,11 @@ def check_dead_letters(facts: Facts) -> Iterator[Finding]:
             ]
 
         yield Finding(
-            "dead-letters",
-            "warning",
-            title,
-            advice,
-            commands,
+            cause="dead-letters",
+            severity="warning",
+            title=title,
+            advice=advice,
+            commands=commands,
             evidence=[group.error],
             since=group.since,
             events=count,
@@ -154,10 +165,10 @@ def check_dead_letters(facts: Facts) -> Iterator[Finding]:
 
     if remaining := groups[MAX_FINDINGS_PER_CAUSE:]:
         yield Finding(
-            "dead-letters",
-            "warning",
-            ngettext("{n:,} more group of dead letters", "{n:,} more groups of dead letters", len(remaining)),
-            gettext("List all dead letters by reason."),
+            cause="dead-letters",
+            severity="warning",
+            title=ngettext("{n:,} more group of dead letters", "{n:,} more groups of dead letters", len(remaining)),
+            advice=gettext("List all dead letters by reason."),
             commands=["pillarbox failures list --group-by reason"],
             events=round(sum(group.events for group in remaining) * scale),
         )
@@ -188,10 +199,10 @@ def check_held_keys(facts: Facts) -> Iterator[Finding]:
             )
 
         yield Finding(
-            "held-keys",
-            "critical",
-            title,
-            gettext(
+            cause="held-keys",
+            severity="critical",
+            title=title,
+            advice=gettext(
                 "Fix the cause and replay the dead letter, which preserves the order."
                 " To continue without it, run `pillarbox failures discard --key KEY`."
             ),
@@ -209,14 +220,16 @@ def check_retries(facts: Facts) -> Iterator[Finding]:
     groups = [group for group in facts.failures if group.state == "RETRY" and facts.age(group.since) > LATE_SECONDS]
     for group in groups[:MAX_FINDINGS_PER_CAUSE]:
         yield Finding(
-            "retries",
-            "notice",
-            gettext(
+            cause="retries",
+            severity="notice",
+            title=gettext(
                 "Publishing {type!r} to {destination!r} failed and is being retried",
                 type=group.event_type,
                 destination=group.destination,
             ),
-            gettext("Each event will be published or become a dead letter. Later events with the same key are held."),
+            advice=gettext(
+                "Each event will be published or become a dead letter. Later events with the same key are held."
+            ),
             commands=[join(["pillarbox", "trace", group.event_id or ""])],
             evidence=[group.error],
             since=group.since,
@@ -230,14 +243,14 @@ def check_orphans(facts: Facts) -> Iterator[Finding]:
     """Report orphans. No relay will read them."""
     if orphans := facts.orphans:
         yield Finding(
-            "orphans",
-            "critical",
-            ngettext(
+            cause="orphans",
+            severity="critical",
+            title=ngettext(
                 "At least {n:,} event will never be published",
                 "At least {n:,} events will never be published",
                 orphans.events,
             ),
-            gettext(
+            advice=gettext(
                 "Rows were deleted manually, or a writer does not insert into pillarbox_ready."
                 " Count the affected events, then requeue them."
             ),
@@ -251,18 +264,21 @@ def check_orphans(facts: Facts) -> Iterator[Finding]:
 def check_effects(facts: Facts) -> Iterator[Finding]:
     """Report the consumers' effects in doubt (external calls with an unknown outcome)."""
     for consumer, count, since, is_exact in facts.effects_in_doubt[:MAX_FINDINGS_PER_CAUSE]:
-        yield Finding(
-            "effects-in-doubt",
-            "warning",
-            ngettext(
+        if is_exact:
+            title = ngettext(
                 "Consumer {consumer!r} has {n:,} effect in doubt",
                 "Consumer {consumer!r} has {n:,} effects in doubt",
                 count,
                 consumer=consumer,
             )
-            if is_exact
-            else gettext("Consumer {name!r} has at least {count:,} effects in doubt", name=consumer, count=count),
-            gettext(
+        else:
+            title = gettext("Consumer {name!r} has at least {count:,} effects in doubt", name=consumer, count=count)
+
+        yield Finding(
+            cause="effects-in-doubt",
+            severity="warning",
+            title=title,
+            advice=gettext(
                 "Check with the external service whether each call took effect,"
                 " and record the result with `pillarbox effects resolve`."
             ),

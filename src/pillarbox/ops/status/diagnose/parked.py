@@ -39,13 +39,17 @@ def check_parked_events(facts: Facts) -> Iterator[Finding]:
 
 def _check_limits(parked: ParkedFacts, facts: Facts) -> Iterator[Finding]:
     beats = [beat for consumer in facts.consumers if consumer.name == parked.consumer for beat in consumer.heartbeats]
-    report = min(beats, key=lambda beat: beat.age).report if beats else None
-    if report is None or not (report.max_parked and report.max_parked_bytes):
+    if not beats:
+        return
+
+    report = min(beats, key=lambda beat: beat.age).report
+    if not (report.max_parked and report.max_parked_bytes):
         return
 
     events = parked.count()
     size = sum(group.size for group in parked.groups)
-    if (share := max(events / report.max_parked, size / report.max_parked_bytes)) < 0.5:
+    share = max(events / report.max_parked, size / report.max_parked_bytes)
+    if share < 0.5:
         return
 
     if share >= 1:
@@ -55,12 +59,12 @@ def _check_limits(parked: ParkedFacts, facts: Facts) -> Iterator[Finding]:
 
     advice = gettext("Fix the handler, then replay or discard the failed events.")
     yield Finding(
-        "consumer-parked-limit",
-        "critical" if share >= 1 else "warning",
-        title,
-        _choose_advice(parked, advice),
-        _list_commands(parked, facts),
-        [f"{events:,} of {report.max_parked:,} events, and {size:,} of {report.max_parked_bytes:,} bytes"],
+        cause="consumer-parked-limit",
+        severity="critical" if share >= 1 else "warning",
+        title=title,
+        advice=_choose_advice(parked, advice),
+        commands=_list_commands(parked, facts),
+        evidence=[f"{events:,} of {report.max_parked:,} events, and {size:,} of {report.max_parked_bytes:,} bytes"],
         events=events,
         subject=parked.consumer,
     )
@@ -74,13 +78,14 @@ def _report_failing(parked: ParkedFacts, facts: Facts) -> Finding:
     elif parked.causes.get("DEAD") == "partial-commit":
         advice = _UNDO_PARTIAL_COMMIT
 
+    errors = [error for error in parked.errors.values() if error]
     return Finding(
-        "consumer-failing",
-        "critical",
-        gettext("Consumer {name!r} fails every event", name=parked.consumer),
-        _choose_advice(parked, advice),
-        _list_commands(parked, facts),
-        [*dict.fromkeys(filter(None, parked.errors.values()))],
+        cause="consumer-failing",
+        severity="critical",
+        title=gettext("Consumer {name!r} fails every event", name=parked.consumer),
+        advice=_choose_advice(parked, advice),
+        commands=_list_commands(parked, facts),
+        evidence=[*dict.fromkeys(errors)],
         since=facts.now - timedelta(seconds=min(oldest, parked.since_success or oldest)),
         events=parked.count(),
         subject=parked.consumer,
@@ -88,7 +93,8 @@ def _report_failing(parked: ParkedFacts, facts: Facts) -> Finding:
 
 
 def _check_retries(parked: ParkedFacts, facts: Facts) -> Iterator[Finding]:
-    if not (groups := parked.select("RETRY")):
+    groups = parked.select("RETRY")
+    if not groups:
         return
 
     seconds = max(group.age for group in groups)
@@ -105,18 +111,39 @@ def _check_retries(parked: ParkedFacts, facts: Facts) -> Iterator[Finding]:
     )
     advice = gettext("Later events with the same key are held. After you have fixed the cause, you can retry now.")
     severity: Severity = "warning" if seconds > CRITICAL_SECONDS else "notice"
-    if held := [group for group in parked.select("HELD") if group.hold == "backoff"]:
+
+    held = [group for group in parked.select("HELD") if group.hold == "backoff"]
+    if held:
         count = sum(group.events for group in held)
         title = ngettext("{title}, and {n:,} more is held", "{title}, and {n:,} more are held", count, title=title)
 
-    yield _build_finding("consumer-retries", severity, title, advice, "RETRY", groups + held, parked, facts)
+    yield _build_finding(
+        cause="consumer-retries",
+        severity=severity,
+        title=title,
+        advice=advice,
+        state="RETRY",
+        affected=groups + held,
+        parked=parked,
+        facts=facts,
+    )
 
 
 def _check_dead_letters(parked: ParkedFacts, facts: Facts) -> Iterator[Finding]:
-    if held := [group for group in parked.select("HELD", "RETRY") if group.hold == "dead"]:
+    held = [group for group in parked.select("HELD", "RETRY") if group.hold == "dead"]
+    if held:
         title = gettext("Events of consumer {name!r} are held behind dead letters", name=parked.consumer)
         advice = gettext("Fix the handler and replay the dead letters, which preserves the order. Or discard them.")
-        yield _build_finding("consumer-held-keys", "critical", title, advice, "DEAD", held, parked, facts)
+        yield _build_finding(
+            cause="consumer-held-keys",
+            severity="critical",
+            title=title,
+            advice=advice,
+            state="DEAD",
+            affected=held,
+            parked=parked,
+            facts=facts,
+        )
 
     if dead := parked.select("DEAD"):
         title = ngettext(
@@ -126,7 +153,16 @@ def _check_dead_letters(parked: ParkedFacts, facts: Facts) -> Iterator[Finding]:
             name=parked.consumer,
         )
         advice = gettext("Inspect the dead letters, fix the handler, then replay them.")
-        yield _build_finding("consumer-dead-letters", "warning", title, advice, "DEAD", dead, parked, facts)
+        yield _build_finding(
+            cause="consumer-dead-letters",
+            severity="warning",
+            title=title,
+            advice=advice,
+            state="DEAD",
+            affected=dead,
+            parked=parked,
+            facts=facts,
+        )
 
 
 def _build_finding(
@@ -144,14 +180,18 @@ def _build_finding(
         advice = _RESOLVE_EFFECT
     elif parked.causes.get(state) == "partial-commit":
         advice = _UNDO_PARTIAL_COMMIT
+    elif parked.causes.get(state) == "no-handler":
+        advice = _choose_advice(parked, advice)
 
+    error = parked.errors.get(state)
+    evidence = [error] if error else []
     return Finding(
-        cause,
-        severity,
-        title,
-        _choose_advice(parked, advice) if parked.causes.get(state) == "no-handler" else advice,
-        _list_commands(parked, facts),
-        [*filter(None, [parked.errors.get(state)])],
+        cause=cause,
+        severity=severity,
+        title=title,
+        advice=advice,
+        commands=_list_commands(parked, facts),
+        evidence=evidence,
         since=facts.now - timedelta(seconds=max(group.age for group in affected)),
         events=sum(group.events for group in affected),
         keys=max(group.keys for group in affected),
@@ -174,5 +214,6 @@ def _choose_advice(parked: ParkedFacts, default: str) -> str:
 
 
 def _list_commands(parked: ParkedFacts, facts: Facts) -> list[str]:
-    selection = format_consumer_options(parked.consumer, None if parked.database == facts.database else parked.database)
+    inbox = None if parked.database == facts.database else parked.database
+    selection = format_consumer_options(parked.consumer, inbox)
     return [f"pillarbox failures list {selection}", f"pillarbox failures replay {selection} --all --reason TEXT"]

@@ -53,9 +53,10 @@ def check_reported_errors(facts: Facts) -> Iterator[Finding]:
     if facts.mode == "debezium":  # A relay that still runs is idle, so its errors delay no event.
         return
 
-    relays_by_cause: dict[str, list[RelayFacts]] = defaultdict(list)
     # `facts.relays[0]` is the most recently active relay. The state "refused" means that the database denied access.
-    for relay in facts.active_relays() or [relay for relay in facts.relays[:1] if relay.state == "refused"]:
+    reporting_relays = facts.active_relays() or [relay for relay in facts.relays[:1] if relay.state == "refused"]
+    relays_by_cause: dict[str, list[RelayFacts]] = defaultdict(list)
+    for relay in reporting_relays:
         if relay.state == "wrong-broker":
             relays_by_cause["wrong-broker"].append(relay)
         elif relay.cause == "access-denied":
@@ -69,13 +70,23 @@ def check_reported_errors(facts: Facts) -> Iterator[Finding]:
         evidence = [f"relay {relay.relay_id}: {relay.reason}" for relay in relays[:3]]
         since = min(relay.state_since for relay in relays)
         command = _SWITCH_BROKER if cause == "wrong-broker" else "pillarbox doctor"
-        title, advice, commands = *_TITLE_AND_ADVICE[cause], [command]
+        commands = [command]
+        title, advice = _TITLE_AND_ADVICE[cause]
+
         # Switching the broker would stop the relays that work, so do not suggest that command.
         if cause == "wrong-broker" and any(relay.state == "working" for relay in facts.active_relays()):
             advice = gettext("Stop this relay, or correct its broker URL. The other relays publish.")
             commands = []
 
-        finding = Finding(cause, "critical", title, advice, commands, evidence, since)
+        finding = Finding(
+            cause=cause,
+            severity="critical",
+            title=title,
+            advice=advice,
+            commands=commands,
+            evidence=evidence,
+            since=since,
+        )
         yield _with_backlog_size(finding, facts)
 
 
@@ -83,10 +94,10 @@ def check_broker_changed(facts: Facts) -> Iterator[Finding]:
     """Report that the broker has a new cluster ID, until an operator closes the finding."""
     if changes := facts.open_incidents("broker-changed"):
         yield Finding(
-            "broker-changed",
-            "warning",
-            gettext("The broker's identity has changed"),
-            gettext(
+            cause="broker-changed",
+            severity="warning",
+            title=gettext("The broker's identity has changed"),
+            advice=gettext(
                 "If the broker was re-created, its unconsumed messages are lost."
                 " Check for them, then close this finding."
                 " A RabbitMQ cluster behind one address causes false alarms until you set its `cluster_name`."
@@ -127,6 +138,7 @@ def check_missing_relays(facts: Facts) -> Iterator[Finding]:
         f" {-facts.age(_last_lease_expiry(relay, facts)):.0f} s"
         for relay in unresponsive[:3]
     ]
+
     if len(unresponsive) == len(active):
         # A relay that stops normally deletes its registration. An expired registration therefore shows when
         # publishing stopped only if no other relay has taken over its partitions since then.
@@ -139,17 +151,21 @@ def check_missing_relays(facts: Facts) -> Iterator[Finding]:
             interval = last_run.interval
             evidence.append(f"a run is scheduled every {age(interval)}, but the last one ended {age(seconds)} ago")
 
+        if not since and last_owner:
+            since = last_owner[0].alive_until
+
+        needs_relay = last_run or late_partitions or facts.count("READY", "RETRY")
         finding = Finding(
-            "no-relay",
-            "critical" if last_run or late_partitions or facts.count("READY", "RETRY") else "warning",
-            gettext("No relay is running"),
-            gettext(
+            cause="no-relay",
+            severity="critical" if needs_relay else "warning",
+            title=gettext("No relay is running"),
+            advice=gettext(
                 "Start a relay. To run your consumers too, use `pillarbox run` instead. "
                 "If a relay is already running, its log shows why it cannot reach this database."
             ),
             commands=["pillarbox relay"],
             evidence=evidence or expired or ["no relay is registered"],
-            since=since or next((relay.alive_until for relay in last_owner), None),
+            since=since,
         )
         yield _with_backlog_size(finding, facts)
         return
@@ -165,7 +181,15 @@ def check_missing_relays(facts: Facts) -> Iterator[Finding]:
     if evidence:
         title = gettext("A relay has stalled, and its partitions are waiting")
         advice = gettext("The other relays take over when its lease expires. Check that they do.")
-        finding = Finding("relay-stalled", "critical", title, advice, ["pillarbox status --watch 2"], evidence, since)
+        finding = Finding(
+            cause="relay-stalled",
+            severity="critical",
+            title=title,
+            advice=advice,
+            commands=["pillarbox status --watch 2"],
+            evidence=evidence,
+            since=since,
+        )
         yield _with_backlog_size(finding, facts)
 
 
@@ -173,10 +197,12 @@ def check_other_schemas(facts: Facts) -> Iterator[Finding]:
     """Report events that were stored in another schema's outbox, which no relay has ever read."""
     if facts.schemas_without_relay:
         yield Finding(
-            "no-relay",
-            "critical",
-            gettext("Events are waiting in another schema that has no relay"),
-            gettext("Start a relay for each schema. To share one outbox between tenants, pass its schema to Outbox."),
+            cause="no-relay",
+            severity="critical",
+            title=gettext("Events are waiting in another schema that has no relay"),
+            advice=gettext(
+                "Start a relay for each schema. To share one outbox between tenants, pass its schema to Outbox."
+            ),
             commands=["pillarbox relay --database 'URL?options=-csearch_path%3DSCHEMA'"],
             evidence=[f"no relay has ever read the outbox in schema {name!r}" for name in facts.schemas_without_relay],
             subject="other schemas",
@@ -189,10 +215,13 @@ def check_crash_loop(facts: Facts) -> Iterator[Finding]:
     # events in flight and its owner is gone ("") or unresponsive.
     unresponsive = (relay.relay_id for relay in facts.relays if is_unresponsive(relay, facts))
     crashed_owners = set() if facts.locks else {"", *unresponsive}
-    partitions = [
-        partition._replace(crashes=partition.crashes + (partition.in_flight and partition.owner in crashed_owners))
-        for partition in facts.partitions
-    ]
+    partitions = []
+    for partition in facts.partitions:
+        if partition.in_flight and partition.owner in crashed_owners:
+            partitions.append(partition._replace(crashes=partition.crashes + 1))
+        else:
+            partitions.append(partition)
+
     # `recovery_max_id` is the highest row ID that was in flight in a crash. The crash loop is over once the ID of the
     # partition's first pending row (`first_id`) exceeds `recovery_max_id`.
     looping = [
@@ -205,10 +234,12 @@ def check_crash_loop(facts: Facts) -> Iterator[Finding]:
 
     looping.sort(key=lambda partition: -partition.crashes)
     yield Finding(
-        "crash-loop",
-        "critical",
-        gettext("Relays have crashed {count} times in a row while publishing", count=looping[0].crashes),
-        gettext("Keep restarting the relay. It isolates the event that causes the crash and makes it a dead letter."),
+        cause="crash-loop",
+        severity="critical",
+        title=gettext("Relays have crashed {count} times in a row while publishing", count=looping[0].crashes),
+        advice=gettext(
+            "Keep restarting the relay. It isolates the event that causes the crash and makes it a dead letter."
+        ),
         commands=["pillarbox relay", "pillarbox failures list --error crash-loop"],
         evidence=[
             f"partition {partition.number}: {partition.crashes} crashes with rows {partition.first_id or 1:,} to"
@@ -233,21 +264,30 @@ def check_backlog(facts: Facts) -> Iterator[Finding]:
     # If a relay started or recovered during this window, the measured rate is lower than the real throughput.
     ran_throughout = max((facts.age(relay.state_since) for relay in relays), default=1.0) >= window_seconds
     is_growing = facts.write_rate > publish_rate > 0 and ran_throughout
+
     if relays and all(relay.role == "embedded" for relay in relays):
         title = gettext("The embedded relay is behind")
         advice = gettext(
             "A relay inside an application limits its speed to protect requests."
             " If the backlog does not shrink, start a separate relay, which takes over automatically."
         )
-        finding = Finding("backlog", "warning" if is_growing else "notice", title, advice, ["pillarbox relay"])
+        finding = Finding(
+            cause="backlog",
+            severity="warning" if is_growing else "notice",
+            title=title,
+            advice=advice,
+            commands=["pillarbox relay"],
+        )
     elif is_growing:
         advice = gettext("Add relays, unless the database or the broker is at its limit.")
         title = gettext("Events are added faster than they are published")
-        finding = Finding("backlog", "warning", title, advice, ["pillarbox relay"])
+        finding = Finding(cause="backlog", severity="warning", title=title, advice=advice, commands=["pillarbox relay"])
     else:
         title = gettext("The relays are behind")
         advice = gettext("Check that the backlog is shrinking.")
-        finding = Finding("backlog", "notice", title, advice, ["pillarbox status --watch 2"])
+        finding = Finding(
+            cause="backlog", severity="notice", title=title, advice=advice, commands=["pillarbox status --watch 2"]
+        )
 
     evidence = [
         f"about {facts.write_rate:,.0f} events per second are added, and {publish_rate:,.0f} published by"
@@ -271,8 +311,15 @@ def format_ranges(numbers: Iterable[int]) -> str:
     >>> format_ranges([0, 1, 2, 7])
     '0-2, 7'
     """
-    runs = ([number for _, number in run] for _, run in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0]))
-    return ", ".join(f"{run[0]}-{run[-1]}" if run[1:] else f"{run[0]}" for run in runs)
+    ranges = []
+    # Consecutive numbers have the same distance from their index.
+    for _, pairs in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0]):
+        run = [number for _, number in pairs]
+        if len(run) > 1:
+            ranges.append(f"{run[0]}-{run[-1]}")
+        else:
+            ranges.append(f"{run[0]}")
+    return ", ".join(ranges)
 
 
 def _with_backlog_size(finding: Finding, facts: Facts) -> Finding:

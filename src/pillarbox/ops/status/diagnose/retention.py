@@ -15,24 +15,39 @@ PRUNING_GRACE_SECONDS: Final = 2 * 86_400.0
 
 def check_table_growth(facts: Facts) -> Iterator[Finding]:
     """Report a relay that cannot prune, published events that should have been pruned, and inboxes nobody prunes."""
-    if (retention := facts.retention) is not None:
+    retention = facts.retention
+    if retention is not None:
         is_overdue = (retention.oldest_age or 0.0) > retention.keep + PRUNING_GRACE_SECONDS
         evidence = f"the oldest published event is {age(retention.oldest_age)} old; retention is {age(retention.keep)}"
         if retention.error:
             title = gettext("The relay cannot prune old events")
             advice = gettext("Publishing is not affected. Fix the error, or prune with another database user.")
-            yield Finding("table-growth", "warning", title, advice, ["pillarbox prune"], [retention.error])
+            yield Finding(
+                cause="table-growth",
+                severity="warning",
+                title=title,
+                advice=advice,
+                commands=["pillarbox prune"],
+                evidence=[retention.error],
+            )
         elif is_overdue:
             title = gettext("Published events are not being pruned")
             advice = gettext("Let the relays prune (`retention.by_relay`), or run this command on a schedule.")
-            yield Finding("table-growth", "warning", title, advice, ["pillarbox prune"], [evidence])
+            yield Finding(
+                cause="table-growth",
+                severity="warning",
+                title=title,
+                advice=advice,
+                commands=["pillarbox prune"],
+                evidence=[evidence],
+            )
 
     for name, consumers in facts.unpruned_inboxes.items():
         yield Finding(
-            "table-growth",
-            "warning",
-            gettext("Inbox records are not being pruned"),
-            gettext("Fix the cause, or run this command on a schedule against the consumer's database."),
+            cause="table-growth",
+            severity="warning",
+            title=gettext("Inbox records are not being pruned"),
+            advice=gettext("Fix the cause, or run this command on a schedule against the consumer's database."),
             commands=["pillarbox prune --part inbox"],
             evidence=[f"{name}: {description}" for description in consumers],
             subject=name,
