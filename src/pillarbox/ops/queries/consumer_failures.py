@@ -111,7 +111,9 @@ def iter_failed_rows(
 
 def search(connection: Connection, criteria: EventFilter, limit: int, consumer: str | None) -> list[ConsumerFailureRow]:
     """Return the newest failures that match. The times in `criteria` are compared with the time of parking."""
-    conditions = _filter_conditions(FailureFilter(criteria.event_type, None, criteria.error, criteria.key))
+    conditions = _filter_conditions(
+        FailureFilter(event_type=criteria.event_type, destination=None, error=criteria.error, key=criteria.key)
+    )
     values = (
         (_parked.consumer, consumer),
         (_parked.aggregate_type, criteria.aggregate_type),
@@ -121,7 +123,8 @@ def search(connection: Connection, criteria: EventFilter, limit: int, consumer: 
     if criteria.event_id is not None:
         conditions.append(_has_id(criteria.event_id))
 
-    if (term := criteria.search_term) is not None:
+    term = criteria.search_term
+    if term is not None:
         names = (column == term for column in _parked["event_type", "aggregate_id"])
         conditions.append(or_(_has_id(term), _parked.message_key == json.dumps(term), *names))
 
@@ -151,10 +154,12 @@ def _iter_filtered(
         times = with_index(select(_PARKED_AT), inbox_parked, _STATE_INDEX).where(*in_state, *remaining)
         end = connection.scalar(times.order_by(_parked.parked_at).offset(PAGE_SIZE - 1).limit(1))
         page = with_index(_SELECT_ROWS, inbox_parked, _STATE_INDEX).where(*in_state, *remaining, *filters)
-        yield from _to_sorted_rows(connection.execute(page if end is None else page.where(end >= _PARKED_AT)).all())
+        if end is not None:
+            page = page.where(end >= _PARKED_AT)
+
+        yield from _to_sorted_rows(connection.execute(page).all())
         if end is None:
             return
-
         remaining = [end < _PARKED_AT]
 
 
@@ -172,15 +177,11 @@ def _filter_conditions(criteria: FailureFilter) -> list[ColumnElement[bool]]:
 
 
 def _to_sorted_rows(rows: Sequence[Any]) -> list[ConsumerFailureRow]:
-    return sorted(
-        (
-            ConsumerFailureRow(*row)._replace(
-                error_at=row.failed_at and aware(row.failed_at), key=json.loads(row.message_key)
-            )
-            for row in rows
-        ),
-        key=_sort_key,
-    )
+    failures = []
+    for row in rows:
+        error_at = aware(row.failed_at) if row.failed_at else None
+        failures.append(ConsumerFailureRow(*row)._replace(error_at=error_at, key=json.loads(row.message_key)))
+    return sorted(failures, key=_sort_key)
 
 
 def _sort_key(row: ConsumerFailureRow) -> tuple[Any, str]:
@@ -189,21 +190,22 @@ def _sort_key(row: ConsumerFailureRow) -> tuple[Any, str]:
 
 def read_message(connection: Connection, consumer: str, event_id: str) -> ParkedMessage | None:
     query = select(inbox_parked).where(_parked.event_id == event_id, _parked.consumer == consumer)
-    if (row := connection.execute(query).first()) is None:
+    row = connection.execute(query).first()
+    if row is None:
         return None
 
     return ParkedMessage(
-        event_id,
-        row.event_type,
-        row.aggregate_type,
-        row.aggregate_id,
-        json.loads(row.message_key),
-        row.source,
-        row.origin,
-        aware(row.parked_at),
-        row.headers,
-        to_plain(json.loads(row.headers)).get(CONTENT_TYPE, ""),
-        bytes(row.payload),
+        event_id=event_id,
+        event_type=row.event_type,
+        aggregate_type=row.aggregate_type,
+        aggregate_id=row.aggregate_id,
+        key=json.loads(row.message_key),
+        source=row.source,
+        origin=row.origin,
+        parked_at=aware(row.parked_at),
+        headers=row.headers,
+        content_type=to_plain(json.loads(row.headers)).get(CONTENT_TYPE, ""),
+        payload=bytes(row.payload),
     )
 
 
@@ -216,7 +218,15 @@ def read_repairs(connection: Connection, consumer: str, event_id: str) -> list[R
     """Return what operators have done to an event, oldest first."""
     query = select(inbox_repair).where(_replay.event_id == event_id, _replay.consumer == consumer)
     return [
-        RepairRecord(0, row.action, aware(row.acted_at), row.acted_by, row.reason, row.attempts, row.error)
+        RepairRecord(
+            destination_no=0,
+            action=row.action,
+            acted_at=aware(row.acted_at),
+            acted_by=row.acted_by,
+            reason=row.reason,
+            attempts=row.attempts,
+            error=row.error,
+        )
         for row in connection.execute(query.order_by(REPAIR_ORDER))
     ]
 
@@ -232,9 +242,8 @@ def find_new_id(connection: Connection, consumer: str, event_id: str) -> str | N
 
 def lock_rows(connection: Connection, consumer: str, event_ids: Sequence[str]) -> list[ConsumerFailureRow]:
     """Lock the holds of these events, and return the events' rows, which then cannot change."""
-    holds = parking.lock_holds(
-        connection, consumer, {row.key_hash for row in read_rows(connection, consumer, event_ids)}
-    )
+    hashes = {row.key_hash for row in read_rows(connection, consumer, event_ids)}
+    holds = parking.lock_holds(connection, consumer, hashes)
     return [row for row in read_rows(connection, consumer, event_ids) if row.key_hash in holds]
 
 
@@ -247,7 +256,10 @@ def find_holds(connection: Connection, consumer: str, limit: int) -> tuple[list[
     can_block = or_(_hold.due_at.is_not(None), _hold.key_hash < UNORDERED)
     conditions = HOLD_CONSUMER.in_([consumer]), can_block
     oldest = select(_hold.key_hash).where(*conditions).order_by(_hold.since, _hold.key_hash).limit(limit)
-    return [*connection.scalars(oldest)], connection.scalar(select(func.count()).where(*conditions)) or 0
+
+    hashes = [*connection.scalars(oldest)]
+    total = connection.scalar(select(func.count()).where(*conditions)) or 0
+    return hashes, total
 
 
 def read_holds(connection: Connection, consumer: str, hashes: Sequence[int]) -> list[HeldKey]:
@@ -260,16 +272,16 @@ def read_holds(connection: Connection, consumer: str, hashes: Sequence[int]) -> 
         for row in connection.execute(query):
             event_id, state, key, error = heads[row.key_hash]
             holds[row.key_hash] = HeldKey(
-                None,
-                json.loads(key) if row.key_hash < UNORDERED else event_id,
-                row.source,
-                {"DEAD": "dead", "RETRY": "backoff", "HELD": "drain"}[state],
-                event_id,
-                sizes[row.key_hash] - 1,
-                aware(row.since),
-                row.due_at and aware(row.due_at),
-                error,
-                consumer,
+                partition_no=None,
+                key=json.loads(key) if row.key_hash < UNORDERED else event_id,
+                destination=row.source,
+                mode={"DEAD": "dead", "RETRY": "backoff", "HELD": "drain"}[state],
+                head_event_id=event_id,
+                waiting=sizes[row.key_hash] - 1,
+                since=aware(row.since),
+                due_at=aware(row.due_at) if row.due_at else None,
+                reason=error,
+                consumer=consumer,
             )
 
     return [holds[key_hash] for key_hash in hashes if key_hash in holds]
@@ -277,11 +289,14 @@ def read_holds(connection: Connection, consumer: str, hashes: Sequence[int]) -> 
 
 def count_held(connection: Connection, consumer: str, hashes: Sequence[int]) -> list[int]:
     """Return the number of events that wait behind the first one, for each of these holds that has any."""
-    pages = (_count_events(connection, consumer, page) for page in chunked(sorted({*hashes}), PAGE_SIZE))
-    return [size - 1 for sizes in pages for size in sizes.values() if size > 1]
+    held = []
+    for page in chunked(sorted({*hashes}), PAGE_SIZE):
+        sizes = _count_events(connection, consumer, page)
+        held += [size - 1 for size in sizes.values() if size > 1]
+    return held
 
 
 def _count_events(connection: Connection, consumer: str, hashes: Sequence[int]) -> dict[int, int]:
     query = with_index(select(_parked.key_hash, func.count()), inbox_parked).group_by(_parked.key_hash)
     rows = connection.execute(query.where(_parked.key_hash.in_(hashes), _parked.consumer == consumer))
-    return {row[0]: row[1] for row in rows}
+    return dict(rows.all())

@@ -38,7 +38,9 @@ def read_consumer_states(connection: Connection, event_ids: Sequence[str]) -> li
         # Discarding an event also writes its inbox record, so every other state takes precedence over HANDLED.
         if code != "HANDLED" or (event_id, consumer) not in states:
             sources = sources_by_consumer[consumer] if source is None else [source]
-            states[event_id, consumer] = ConsumerState(event_id, consumer, code, sources, error)
+            states[event_id, consumer] = ConsumerState(
+                event_id=event_id, consumer=consumer, code=code, sources=sources, error=error
+            )
 
     return [*states.values()]
 
@@ -59,18 +61,25 @@ def is_discarded(connection: Connection, consumer: str, event_id: str) -> bool:
 
 
 def _select_discarded(event_ids: Sequence[str]) -> Select[Any]:
-    """A discard no longer counts once its inbox record was deleted in order to process the event again."""
+    """Select the consumers in which an operator has discarded or erased these events.
+
+    A discard no longer counts once its inbox record was deleted in order to process the event again.
+    """
     repair = inbox_repair.c
     record = inbox_event.c
     is_its_record = (record.consumer == repair.consumer) & (record.event_id == repair.event_id)
     recorded_at = select(record.applied_at).where(is_its_record).scalar_subquery()
+
     query = select(*repair["event_id", "consumer"], literal_column("'DISCARDED'"), null(), null())
     query = query.where(repair.event_id.in_(event_ids), repair.action.in_(("discard", "erase")))
     return query.where(recorded_at <= repair.acted_at)
 
 
 def _select_handled(connection: Connection, event_ids: Sequence[str], consumers: Sequence[str]) -> Select[Any]:
-    """Naming the consumers lets the server use the primary key. A record without `applied_at` is unfinished."""
+    """Select the consumers that have applied these events.
+
+    Naming the consumers lets the server use the primary key. A record without `applied_at` is unfinished.
+    """
     record = inbox_event.c
     query = select(*record["event_id", "consumer"], literal_column("'HANDLED'"), null(), null())
     has_id = match_records(connection, event_ids)

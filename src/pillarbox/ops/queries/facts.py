@@ -94,6 +94,7 @@ def count_deliveries(connection: Connection, max_receipts: int = 1_000_000) -> D
         f" WHEN {in_flight} THEN 'PROCESSING' ELSE 'PENDING' END AS state"
         " FROM pillarbox_ready r LEFT JOIN pillarbox_partition p ON p.partition_no = r.partition_no) s GROUP BY s.state"
     )
+
     counts = dict.fromkeys(("PENDING", "PROCESSING", "RETRY", "DEAD"), 0)
     for state, count in connection.execute(query):
         counts[state] = count
@@ -121,13 +122,14 @@ def read_relays(connection: Connection) -> list[RelayFacts]:
     order = outbox_relay.c.role == "standby", outbox_relay.c.alive_until.desc()
     rows = connection.execute(select(outbox_relay).order_by(*order).limit(200)).all()
     now = clock.read(connection)
+
     relays = [
         RelayFacts(
-            row.relay_id,
-            row.host,
-            row.version,
-            aware(row.started_at),
-            _lease_end(row.alive_until, row.lease_ms, now),
+            relay_id=row.relay_id,
+            host=row.host,
+            version=row.version,
+            started_at=aware(row.started_at),
+            alive_until=_lease_end(row.alive_until, row.lease_ms, now),
             state=row.state or "working",
             state_since=aware(row.state_since or row.started_at),
             reason=row.reason or "",
@@ -156,26 +158,32 @@ def read_partitions(connection: Connection, now: datetime) -> list[PartitionFact
     query = text(
         f"SELECT f.partition_no, f.id, e.recorded_at FROM ({first_ids}) f LEFT JOIN pillarbox_event e ON e.id = f.id"
     )
-    first_events = {
-        partition_no: (row_id, recorded_at and aware(recorded_at))
-        for partition_no, row_id, recorded_at in connection.execute(query.columns(recorded_at=DateTime))
-    }
+    first_events = {}
+    for partition_no, row_id, recorded_at in connection.execute(query.columns(recorded_at=DateTime)):
+        oldest = aware(recorded_at) if recorded_at else None
+        first_events[partition_no] = row_id, oldest
+
     for partition_no, due_at in _read_overdue(connection).items():
         row_id, recorded_at = first_events.get(partition_no, (None, None))
         first_events[partition_no] = row_id, min(due_at, recorded_at or due_at)
 
-    return [
-        PartitionFacts(
-            row.partition_no,
-            row.owner if aware(row.leased_until) > now else "",
-            aware(row.leased_until),
-            row.crashes,
-            row.recovery_max_id,
-            *first_events.get(row.partition_no, (None, None)),
-            row.in_flight_max_id > 0,
+    partitions = []
+    for row in connection.execute(select(outbox_partition).order_by(outbox_partition.c.partition_no)):
+        leased_until = aware(row.leased_until)
+        owner = row.owner if leased_until > now else ""
+        first_id, oldest = first_events.get(row.partition_no, (None, None))
+        partition = PartitionFacts(
+            number=row.partition_no,
+            owner=owner,
+            leased_until=leased_until,
+            crashes=row.crashes,
+            recovery_max_id=row.recovery_max_id,
+            first_id=first_id,
+            oldest=oldest,
+            in_flight=row.in_flight_max_id > 0,
         )
-        for row in connection.execute(select(outbox_partition).order_by(outbox_partition.c.partition_no))
-    ]
+        partitions.append(partition)
+    return partitions
 
 
 def _read_overdue(connection: Connection) -> dict[int, datetime]:
@@ -208,6 +216,7 @@ def read_hold_groups(connection: Connection) -> list[HoldFacts]:
         f" MIN(head_id) AS id FROM ({sample}) h GROUP BY mode, destination, cause) g"
         " LEFT JOIN pillarbox_event e ON e.id = g.id ORDER BY g.since LIMIT 200"
     )
+
     rows = connection.execute(query.columns(since=DateTime))
     return [HoldFacts(*row)._replace(since=aware(row.since)) for row in rows]
 
@@ -224,6 +233,7 @@ def read_failure_groups(connection: Connection) -> list[FailureGroup]:
         "SELECT p.*, e.event_id, e.event_type, e.destination, e.more_destinations, e.recorded_at"
         f" FROM ({sample}) p LEFT JOIN pillarbox_event e ON e.id = p.id"
     )
+
     rows_by_group: dict[tuple[str, ...], list[Any]] = defaultdict(list)
     for row in connection.execute(query.columns(error_at=DateTime, recorded_at=DateTime)):
         destination = destination_of(row.destination_no, row.destination, None, row.more_destinations).name
@@ -235,14 +245,24 @@ def read_failure_groups(connection: Connection) -> list[FailureGroup]:
 
     groups = []
     for (state, destination, event_type, _), rows in rows_by_group.items():
-        since = aware(min(row.error_at if state == "DEAD" else row.recorded_at or row.error_at for row in rows))
-        first = rows[0]
-        keys = len({row.key_hash for row in rows})
-        groups.append(
-            FailureGroup(
-                state, destination, event_type, first.error, len(rows), keys, since, first.event_id, first.cause
-            )
+        if state == "DEAD":
+            since = min(row.error_at for row in rows)
+        else:
+            since = min(row.recorded_at or row.error_at for row in rows)
+
+        example = rows[0]
+        group = FailureGroup(
+            state=state,
+            destination=destination,
+            event_type=event_type,
+            error=example.error,
+            events=len(rows),
+            keys=len({row.key_hash for row in rows}),
+            since=aware(since),
+            event_id=example.event_id,
+            cause=example.cause,
         )
+        groups.append(group)
 
     return sorted(groups, key=lambda group: -group.events)
 
@@ -256,9 +276,12 @@ def read_write_rate(connection: Connection, now: datetime, limit: int) -> tuple[
     recorded_at = newest.c.recorded_at
     recent = func.count(case((recorded_at > now - timedelta(seconds=10), 1)))
     query = select(recent, func.count(), func.min(recorded_at)).where(recorded_at > now - timedelta(hours=1))
+
     count, in_last_hour, earliest = connection.execute(query).one()
     seconds = 10.0 if count < limit else max(0.1, (now - aware(earliest)).total_seconds())
-    return count / seconds, in_last_hour if in_last_hour < limit else None
+    if in_last_hour >= limit:
+        return count / seconds, None
+    return count / seconds, in_last_hour
 
 
 def read_recent_destinations(connection: Connection) -> dict[Destination, datetime]:
@@ -268,13 +291,13 @@ def read_recent_destinations(connection: Connection) -> dict[Destination, dateti
     # Binding 800 parameters would take a third of the CPU time of a whole status, so the IDs are part of the text.
     is_sampled = text(f"id IN ({', '.join(f'{row_id:d}' for row_id in sorted(row_ids))})")
     query = select(*outbox_event.c["destination", "routing_key", "more_destinations", "recorded_at"])
+
     first_seen: dict[Destination, datetime] = {}
     for name, routing_key, more, recorded_at in connection.execute(query.where(is_sampled).order_by(outbox_event.c.id)):
         for number in itertools.count():
             destination = destination_of(number, name, routing_key, more)
             if destination == Destination(""):
                 break
-
             first_seen.setdefault(destination, aware(recorded_at))
 
     return first_seen
@@ -288,6 +311,7 @@ def find_schemas_without_relay(connection: Connection) -> list[str]:
     """
     if dialect_of(connection) is not POSTGRES:
         return []
+
     naming = naming_of(connection)
     tables = {table: naming.name(f"pillarbox_{table}") for table in ("event", "relay", "meta", "partition")}
     candidates = connection.scalars(_CANDIDATE_SCHEMAS, tables).all()

@@ -86,16 +86,18 @@ def read_page(
         rows = iter_failed_rows(connection, criteria, include_deleted=True)
         skipped = sum(1 for _ in islice(rows, offset))
         return _add_relay_holds(connection, [*islice(rows, limit)]), skipped
+
     parked_rows = consumer_failures.iter_failed_rows(connection, consumer, criteria)
     skipped = sum(1 for _ in islice(parked_rows, offset))
     return _add_consumer_holds(connection, consumer, [*islice(parked_rows, limit)]), skipped
 
 
 def _add_relay_holds(connection: Connection, rows: Sequence[FailureRow]) -> list[FailureSummary]:
-    return [
-        from_outbox_row(row)._replace(due_at=row.due_at and aware(row.due_at), held=count_held(connection, row))
-        for row in rows
-    ]
+    failures = []
+    for row in rows:
+        due_at = aware(row.due_at) if row.due_at else None
+        failures.append(from_outbox_row(row)._replace(due_at=due_at, held=count_held(connection, row)))
+    return failures
 
 
 def _add_consumer_holds(
@@ -103,10 +105,15 @@ def _add_consumer_holds(
 ) -> list[FailureSummary]:
     holds = consumer_failures.read_holds(connection, consumer, [row.key_hash for row in rows])
     by_head = {hold.head_event_id: hold for hold in holds}
-    return [
-        failure._replace(due_at=hold.due_at, held=hold.waiting) if (hold := by_head.get(failure.event_id)) else failure
-        for failure in map(from_parked_row, rows)
-    ]
+
+    failures = []
+    for row in rows:
+        failure = from_parked_row(row)
+        hold = by_head.get(failure.event_id)
+        if hold:
+            failure = failure._replace(due_at=hold.due_at, held=hold.waiting)
+        failures.append(failure)
+    return failures
 
 
 class ConsumerMatches(NamedTuple):
@@ -123,6 +130,7 @@ def search_consumers(
     """Return the newest matching failures of one or all consumers. The database does not need to have an inbox."""
     if not has_table(connection, inbox_parked.name):
         return ConsumerMatches(criteria, [])
+
     rows = consumer_failures.search(connection, criteria, limit + 1, consumer)
     return ConsumerMatches(criteria, [*map(from_parked_row, rows[:limit])], complete=len(rows) <= limit)
 
@@ -135,7 +143,9 @@ def read_details(connection: Connection, event_id: str, *, consumer: str | None 
     """
     if consumer is not None:
         return _read_parked_details(connection, consumer, event_id)
-    if not (rows := read_failed_or_discarded(connection, event_id)):
+
+    rows = read_failed_or_discarded(connection, event_id)
+    if not rows:
         return None
 
     event = connection.execute(select(outbox_event).where(outbox_event.c.id == rows[0].id)).one_or_none()
@@ -156,39 +166,61 @@ def _read_parked_details(connection: Connection, consumer: str, event_id: str) -
         return None
 
     return FailureDetails(
-        message,
-        _add_consumer_holds(connection, consumer, rows),
-        consumer_failures.read_repairs(connection, consumer, event_id),
-        consumer_failures.read_tracebacks(connection, consumer, [event_id]).get(event_id, ""),
+        message=message,
+        failures=_add_consumer_holds(connection, consumer, rows),
+        repairs=consumer_failures.read_repairs(connection, consumer, event_id),
+        traceback=consumer_failures.read_tracebacks(connection, consumer, [event_id]).get(event_id, ""),
     )
 
 
 def from_outbox_row(row: FailureRow) -> FailureSummary:
-    event = row.name, row.event_type or "", row.destination.name, row.destination_no
-    attempts = row.attempts, row.error, aware(row.error_at), row.replays
-    return FailureSummary(*event, *attempts, row.state, None, row.cause, row.key)
+    return FailureSummary(
+        event_id=row.name,
+        event_type=row.event_type or "",
+        destination=row.destination.name,
+        destination_no=row.destination_no,
+        attempts=row.attempts,
+        error=row.error,
+        error_at=aware(row.error_at),
+        replays=row.replays,
+        state=row.state,
+        consumer=None,
+        cause=row.cause,
+        key=row.key,
+    )
 
 
 def from_parked_row(row: ConsumerFailureRow) -> FailureSummary:
-    event = row.event_id, row.event_type or "", row.source, 0
-    attempts = row.attempts, row.error, row.error_at, row.replays
-    return FailureSummary(*event, *attempts, row.state, row.consumer, row.cause, row.key)
+    return FailureSummary(
+        event_id=row.event_id,
+        event_type=row.event_type or "",
+        destination=row.source,
+        destination_no=0,
+        attempts=row.attempts,
+        error=row.error,
+        error_at=row.error_at,
+        replays=row.replays,
+        state=row.state,
+        consumer=row.consumer,
+        cause=row.cause,
+        key=row.key,
+    )
 
 
 def _to_message(event: Any) -> Message:
     return Message(
-        event.event_id,
-        event.event_type,
-        event.schema_version,
-        event.aggregate_type,
-        event.aggregate_id,
-        event.event_key,
-        aware(event.occurred_at),
-        event.headers,
-        event.content_type,
-        bytes(event.payload),
-        event.destination,
-        event.routing_key,
+        event_id=event.event_id,
+        event_type=event.event_type,
+        schema_version=event.schema_version,
+        aggregate_type=event.aggregate_type,
+        aggregate_id=event.aggregate_id,
+        key=event.event_key,
+        occurred_at=aware(event.occurred_at),
+        headers=event.headers,
+        content_type=event.content_type,
+        payload=bytes(event.payload),
+        destination=event.destination,
+        routing_key=event.routing_key,
     )
 
 
@@ -253,15 +285,18 @@ class Grouper:
         at = failure.error_at
         assert at is not None  # Only a held event has no time.
         key = (failure.consumer, failure.event_type or None, failure.destination, reason_id(failure.error))
-        if (group := self._groups.get(key)) is None:
+
+        group = self._groups.get(key)
+        if group is None:
             if len(self._groups) >= _MAX_GROUPS:
                 self.complete = False
                 return
-
-            group = self._groups[key] = FailureGroup(*key, failure.error, failure.event_id, at)
+            group = FailureGroup(*key, error=failure.error, event_id=failure.event_id, last_at=at)
+            self._groups[key] = group
 
         group.count += 1
-        group.dead += failure.state == "DEAD"
+        if failure.state == "DEAD":
+            group.dead += 1
         group.last_at = max(at, group.last_at)
         if len(group.examples) < EXAMPLES_PER_GROUP:
             group.examples.append(failure)
@@ -275,7 +310,8 @@ def group_by_reason(
 ) -> FailureGroups:
     """Group the oldest `limit` dead letters and the oldest `limit` retries by error."""
     grouper = Grouper()
-    for in_state in (replace(criteria, state=state) for state in criteria.states):
+    for state in criteria.states:
+        in_state = replace(criteria, state=state)
         if consumer is None:
             failures = map(from_outbox_row, iter_failed_rows(connection, in_state, include_deleted=True))
         else:

@@ -35,22 +35,21 @@ class Failures:
         """Return failures by owner. Each owner's dead letters come before its retries, and both are oldest first."""
         page: list[FailureSummary] = []
         for transactions, consumer in self.owners:
-            read = partial(failure_groups.read_page, criteria=criteria, consumer=consumer)
-            failures, skipped = transactions.read(partial(read, limit=limit - len(page), offset=offset))
-            page = page + failures
-            offset = offset - skipped
+            read = partial(
+                failure_groups.read_page, criteria=criteria, consumer=consumer, limit=limit - len(page), offset=offset
+            )
+            failures, skipped = transactions.read(read)
+            page += failures
+            offset -= skipped
         return page
 
     def group(self, criteria: FailureFilter, *, limit: int) -> FailureGroups:
         """Group failures by error. Read at most `limit` dead letters and `limit` retries of each owner."""
-        return FailureGroups.merge(
-            [
-                transactions.read(
-                    partial(failure_groups.group_by_reason, criteria=criteria, limit=limit, consumer=consumer)
-                )
-                for transactions, consumer in self.owners
-            ]
-        )
+        parts = []
+        for transactions, consumer in self.owners:
+            read = partial(failure_groups.group_by_reason, criteria=criteria, limit=limit, consumer=consumer)
+            parts.append(transactions.read(read))
+        return FailureGroups.merge(parts)
 
     def get(self, event_id: str) -> list[FailureDetails]:
         """Return an event's details from each owner in which it has failed.
@@ -58,14 +57,12 @@ class Failures:
         Raises:
             FailureNotFoundError: The event has not failed, or it was deleted (PB-050).
         """
-        found = [
-            details
-            for transactions, consumer in self.owners
-            if (
-                details := transactions.read(partial(failure_groups.read_details, event_id=event_id, consumer=consumer))
-            )
-        ]
+        found = []
+        for transactions, consumer in self.owners:
+            details = transactions.read(partial(failure_groups.read_details, event_id=event_id, consumer=consumer))
+            if details:
+                found.append(details)
+
         if not found:
             raise FailureNotFoundError(f"No failed event has the ID {event_id!r}.")
-
         return found

@@ -60,8 +60,12 @@ def count_holds(connection: Connection, destination: str | None, key: str | None
 
 
 def _filter_conditions(connection: Connection, destination: str | None, key: str | None) -> list[ColumnElement[bool]]:
-    conditions = [] if destination is None else [_hold.destination == destination]
-    return conditions if key is None else [*conditions, _matches_key(connection, key, EVERY_KEY)]
+    conditions = []
+    if destination is not None:
+        conditions.append(_hold.destination == destination)
+    if key is not None:
+        conditions.append(_matches_key(connection, key, EVERY_KEY))
+    return conditions
 
 
 def _matches_key(connection: Connection, key: str, *other_hashes: int) -> ColumnElement[bool]:
@@ -70,14 +74,11 @@ def _matches_key(connection: Connection, key: str, *other_hashes: int) -> Column
     Holds with one of `other_hashes` also match if they are in the partition of either hash.
     """
     partitions = read_partition_count(connection)
-    return or_(
-        *(
-            and_(
-                _hold.partition_no == partition_of(key_hash, partitions), _hold.key_hash.in_((key_hash, *other_hashes))
-            )
-            for key_hash in (hash_of(key), hash_of(key) | UNORDERED)
-        )
-    )
+    conditions = []
+    for key_hash in (hash_of(key), hash_of(key) | UNORDERED):
+        in_partition = _hold.partition_no == partition_of(key_hash, partitions)
+        conditions.append(and_(in_partition, _hold.key_hash.in_((key_hash, *other_hashes))))
+    return or_(*conditions)
 
 
 def _count_waiting(connection: Connection, hold: Any) -> int:
@@ -95,17 +96,23 @@ def _count_waiting(connection: Connection, hold: Any) -> int:
 
 
 def _to_held_key(row: Any, waiting: int) -> HeldKey:
-    key = row.event_key if is_ordered(row.event_key, row.key_hash) else row.event_id
+    if row.key_hash == EVERY_KEY:
+        key = None
+    elif is_ordered(row.event_key, row.key_hash):
+        key = row.event_key
+    else:
+        key = row.event_id
+
     return HeldKey(
-        row.partition_no,
-        None if row.key_hash == EVERY_KEY else key,
-        row.destination,
-        row.mode,
-        row.event_id,
-        waiting,
-        clock.aware(row.since),
-        None if row.due_at is None else clock.aware(row.due_at),
-        row.reason,
+        partition_no=row.partition_no,
+        key=key,
+        destination=row.destination,
+        mode=row.mode,
+        head_event_id=row.event_id,
+        waiting=waiting,
+        since=clock.aware(row.since),
+        due_at=None if row.due_at is None else clock.aware(row.due_at),
+        reason=row.reason,
     )
 
 
@@ -122,7 +129,8 @@ def read_held_rows(connection: Connection, keys: Iterable[OrderingKey], limit: i
             .limit(limit - len(held))
         )
         for key_hash, destination_hash, row_id in connection.execute(query):
-            if (key := OrderingKey(partition_no, key_hash, destination_hash)) in wanted:
+            key = OrderingKey(partition_no, key_hash, destination_hash)
+            if key in wanted:
                 held.append((key, row_id))
 
     return held

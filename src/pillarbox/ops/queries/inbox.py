@@ -65,6 +65,7 @@ def list_consumers(connection: Connection, *, optional: bool) -> list[str] | Non
     """
     if optional and not has_table(connection, inbox_event.name):
         return None
+
     check_schema(connection, "inbox")
     names = list_consumers_with_records(connection)
     names += connection.scalars(select(HOLD_CONSUMER).distinct())
@@ -75,6 +76,7 @@ def list_consumers_with_records(connection: Connection) -> list[str]:
     """Return the names in `pillarbox_inbox_event`. One query reads one entry of the primary key for each name."""
     if dialect_of(connection) is MYSQL:  # It uses a loose index scan, which the other databases do not have.
         return [*connection.scalars(select(_record.consumer).distinct())]
+
     sql = (
         "WITH RECURSIVE found (name) AS (SELECT MIN(consumer) FROM pillarbox_inbox_event UNION ALL"
         " SELECT (SELECT MIN(consumer) FROM pillarbox_inbox_event WHERE consumer > name) FROM found"
@@ -94,8 +96,11 @@ def read_applied_times(connection: Connection, event_id: str, consumers: Sequenc
 def resolve_producer_id(connection: Connection, event_id: str) -> str:
     """Return an event ID that a consumer has derived from this UUID, or else the argument. Parked events come first."""
     consumers = list_consumers(connection, optional=True)
-    for table in (inbox_parked, inbox_event) if consumers and is_uuid(event_id) else ():
-        ids = select(table.c.event_id).where(table.c.consumer.in_(consumers or ())).order_by(table.c.event_id)
+    if not (consumers and is_uuid(event_id)):
+        return event_id
+
+    for table in (inbox_parked, inbox_event):
+        ids = select(table.c.event_id).where(table.c.consumer.in_(consumers)).order_by(table.c.event_id)
         found: str | None = connection.scalar(ids.where(table.c.event_id.between(event_id, f"{event_id}~g")).limit(1))
         if found:
             return found
@@ -147,10 +152,18 @@ def read_latest_applied(connection: Connection, consumer: str, now: datetime) ->
     query = with_index(select(_record.event_id, _record.applied_at), inbox_event).where(
         _record.consumer == consumer, _record.event_id < future_id_prefix, _IS_APPLIED
     )
+
     row = connection.execute(query.order_by(_record.event_id.desc()).limit(1)).first()
-    if row is None or not (timestamp := re.match(r"([0-9a-f]{8})-([0-9a-f]{4})-7", row.event_id)):
+    if row is None:
         return None
-    return aware(row.applied_at), aware(row.applied_at).timestamp() - int(timestamp[1] + timestamp[2], 16) / 1000
+
+    timestamp = re.match(r"([0-9a-f]{8})-([0-9a-f]{4})-7", row.event_id)
+    if not timestamp:
+        return None
+
+    applied_at = aware(row.applied_at)
+    created_ms = int(timestamp[1] + timestamp[2], 16)
+    return applied_at, applied_at.timestamp() - created_ms / 1000
 
 
 def scan_records(
@@ -166,9 +179,13 @@ def scan_records(
         .where(_record.consumer == consumer, _record.event_id > after)
         .order_by(_record.event_id)
     )
+
     last_id = connection.scalar(remaining.offset(SCAN_SIZE - 1).limit(1))
     recent = remaining.add_columns(_record.applied_at).where(_record.applied_at >= since)
-    rows = connection.execute(recent if last_id is None else recent.where(_record.event_id <= last_id)).all()
+    if last_id is not None:
+        recent = recent.where(_record.event_id <= last_id)
+
+    rows = connection.execute(recent).all()
     return [(event_id, aware(applied_at)) for event_id, applied_at in rows], last_id
 
 
@@ -201,11 +218,13 @@ def summarize_effects(connection: Connection) -> list[EffectsInDoubt]:
 
     newest = select(_effect.consumer, _effect.started_at).order_by(_effect.started_at.desc()).limit(_SAMPLE_SIZE)
     is_interrupted = (_effect.state == "started") & (_effect.started_at < clock.read(connection) - MAX_CALL_DURATION)
+
     start_times: dict[str, list[datetime]] = defaultdict(list)
     is_exact = True
     for condition in (_effect.state == "unknown", is_interrupted):
         rows = connection.execute(newest.where(condition, ~WILL_BE_RETRIED)).all()
-        is_exact &= len(rows) < _SAMPLE_SIZE
+        if len(rows) >= _SAMPLE_SIZE:
+            is_exact = False
         for row in rows:
             start_times[row.consumer].append(aware(row.started_at))
 

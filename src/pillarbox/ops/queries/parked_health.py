@@ -95,8 +95,13 @@ def summarize(connection: Connection, database: str) -> list[ParkedFacts]:
     for consumer, group in read_groups(connection, now):
         groups[consumer].append(group)
 
-    summaries = [ParkedFacts(consumer, database, sorted(groups[consumer])) for consumer in sorted(groups)]
-    return [_add_failures(connection, parked, now) if parked.count("RETRY", "DEAD") else parked for parked in summaries]
+    summaries = []
+    for consumer in sorted(groups):
+        parked = ParkedFacts(consumer, database, sorted(groups[consumer]))
+        if parked.count("RETRY", "DEAD"):
+            parked = _add_failures(connection, parked, now)
+        summaries.append(parked)
+    return summaries
 
 
 def _count_groups(connection: Connection, now: datetime) -> Iterator[tuple[str, ParkedGroup]]:
@@ -118,14 +123,21 @@ def _estimate_groups(connection: Connection, now: datetime) -> Iterator[tuple[st
     names = _parked["state", "consumer"]
     totals = _SELECT_INDEX.with_only_columns(*names, func.count(), func.sum(_parked.size)).group_by(*names)
     rows: Sequence[Any] = connection.execute(totals.where(_parked.state.in_(STATES))).all()
+
     for state, consumer, count, size in rows:
+        is_sampled = count > _MAX_HOLD_LOOKUPS
+        orders = [_parked.parked_at.asc()]
+        if is_sampled:
+            orders.append(_parked.parked_at.desc())
+
         in_state = _SELECT_INDEX.where(_parked.state == state, _parked.consumer == consumer)
-        orders = [_parked.parked_at.asc()] + [_parked.parked_at.desc()] * (count > _MAX_HOLD_LOOKUPS)
         ends = (in_state.order_by(order).limit(_MAX_HOLD_LOOKUPS // len(orders)).subquery() for order in orders)
         events = union_all(*(select(end) for end in ends)).subquery()
         matches = (_hold.key_hash == events.c.key_hash) & (_hold.consumer == events.c.consumer)
         sample = [group for _, group in _read_groups(connection, now, events, events.outerjoin(inbox_hold, matches))]
-        for group in sample if count <= _MAX_HOLD_LOOKUPS else _scale(sample, count, int(size)):
+
+        groups = _scale(sample, count, int(size)) if is_sampled else sample
+        for group in groups:
             yield consumer, group
 
 
@@ -134,9 +146,9 @@ def _scale(sample: Sequence[ParkedGroup], events: int, size: int) -> Iterator[Pa
     sampled = sum(group.events for group in sample)
     for group in sample:
         scaled = group._replace(events=events * group.events // sampled, size=size * group.events // sampled)
-        sampled = sampled - group.events
-        events = events - scaled.events
-        size = size - scaled.size
+        sampled -= group.events
+        events -= scaled.events
+        size -= scaled.size
         yield scaled
 
 
@@ -151,15 +163,33 @@ def _read_groups(
     names = joined["consumer", "source", "state", "hold", "shown"]
     totals = func.count(), func.count(joined.key_hash.distinct()), func.sum(joined.size)
     query = select(*names, *totals, func.min(joined.parked_at), func.min(joined.due_at)).group_by(*names)
+
     rows: Sequence[Any] = connection.execute(query).all()
     for consumer, source, state, hold, shown, count, keys, size, parked_at, due_at in rows:
-        if consumer is not None and source is not None:  # Otherwise a hold or its events were deleted by hand.
-            age, overdue = (max(0.0, (now - aware(time or now)).total_seconds()) for time in (parked_at, due_at))
-            yield consumer, ParkedGroup(source, state, hold, count, keys, int(size), age, overdue, shown == "PENDING")
+        if consumer is None or source is None:
+            continue  # A hold or its events were deleted by hand.
+
+        age = max(0.0, (now - aware(parked_at or now)).total_seconds())
+        overdue = max(0.0, (now - aware(due_at or now)).total_seconds())
+        group = ParkedGroup(
+            source=source,
+            state=state,
+            hold=hold,
+            events=count,
+            keys=keys,
+            size=int(size),
+            age=age,
+            overdue=overdue,
+            is_pending=shown == "PENDING",
+        )
+        yield consumer, group
 
 
 def _select_shown_state(state: ColumnElement[str]) -> ColumnElement[str]:
-    """A consumer also stores events as HELD that wait only for a worker, or are running. Users see them as pending."""
+    """Return an expression for the state that users see.
+
+    A consumer also stores events as HELD that wait only for a worker, or are running. Users see them as pending.
+    """
     return case(((state == "HELD") & _IS_UNHINDERED, "PENDING"), else_=state)
 
 
@@ -169,33 +199,45 @@ def _add_failures(connection: Connection, parked: ParkedFacts, now: datetime) ->
         query = query.where(_parked.state == state, _parked.consumer == parked.consumer)
         return query.order_by(_parked.parked_at.desc()).limit(limit)
 
-    newest = {
-        state: connection.execute(select_newest(state, 1, _ERROR, _parked.cause)).first() for state in ("RETRY", "DEAD")
-    }
+    errors = {}
+    causes = {}
+    for state in ("RETRY", "DEAD"):
+        error, cause = connection.execute(select_newest(state, 1, _ERROR, _parked.cause)).first() or ("", None)
+        errors[state] = error
+        if cause:
+            causes[state] = cause
+
     succeeded_at = _read_last_success(connection, parked.consumer, now)
-    names = set()
+    unknown_types = set()
     counts = Counter[str]()
-    for state in filter(parked.count, STATES):
+    for state in STATES:
+        if not parked.count(state):
+            continue
+
         columns = _parked["key_hash", "parked_at", "event_type", "cause"]
         sample = connection.execute(select_newest(state, _SAMPLE_SIZE, *columns)).all()
+
         query = with_index(
             select(*_hold["key_hash", "claim", "missing_handler"], _IS_UNHINDERED.label("is_free")), inbox_hold
         )
         in_sample = _hold.key_hash.in_({row.key_hash for row in sample})
         holds = connection.execute(query.where(in_sample, _hold.consumer == parked.consumer)).all()
-        names |= {hold.missing_handler for hold in holds}
-        names |= {row.event_type for row in sample if state == "DEAD" and row.cause == "no-handler"}
+        unknown_types |= {hold.missing_handler for hold in holds}
+        if state == "DEAD":
+            unknown_types |= {row.event_type for row in sample if row.cause == "no-handler"}
+
         # An event that has never failed is not a sign of trouble while its key runs or waits only for a worker.
         pending = {hold.key_hash for hold in holds if (hold.claim or hold.is_free) and state == "HELD"}
         recent = (row for row in sample if succeeded_at is None or aware(row.parked_at) > succeeded_at)
         counts.update(state for row in recent if row.key_hash not in pending)
 
+    has_failed_since_success = bool(counts.keys() - {"HELD"})
     return replace(
         parked,
-        errors={state: row[0] if row else "" for state, row in newest.items()},
-        causes={state: row.cause for state, row in newest.items() if row and row.cause},
-        unknown_types=sorted(filter(None, names))[:_MAX_UNKNOWN_TYPES],
-        parked_in_a_row=sum(counts.values()) if counts.keys() - {"HELD"} else 0,
+        errors=errors,
+        causes=causes,
+        unknown_types=sorted(name for name in unknown_types if name)[:_MAX_UNKNOWN_TYPES],
+        parked_in_a_row=sum(counts.values()) if has_failed_since_success else 0,
         since_success=(now - succeeded_at).total_seconds() if succeeded_at else None,
     )
 
@@ -205,12 +247,23 @@ def _read_last_success(connection: Connection, consumer: str, now: datetime) -> 
 
     The inbox shows this only for the newest UUIDv7 event ID, and heartbeats show it only for recent processes.
     """
-    times = [latest[0]] if (latest := read_latest_applied(connection, consumer, now)) else []
+    times = []
+    latest = read_latest_applied(connection, consumer, now)
+    if latest:
+        applied_at, _ = latest
+        times.append(applied_at)
+
     for beat in heartbeats.read(connection):
-        if beat.consumer == consumer and (seconds := beat.report.since_applied) is not None:
-            # A busy process has probably applied more events since its heartbeat.
-            is_busy = is_running(beat) and seconds < heartbeats.INTERVAL_SECONDS
-            times.append(now if is_busy else now - timedelta(seconds=beat.age + seconds))
+        seconds = beat.report.since_applied
+        if beat.consumer != consumer or seconds is None:
+            continue
+
+        is_busy = is_running(beat) and seconds < heartbeats.INTERVAL_SECONDS
+        if is_busy:
+            times.append(now)  # The process has probably applied more events since its heartbeat.
+        else:
+            times.append(now - timedelta(seconds=beat.age + seconds))
+
     return max(times, default=None)
 
 
@@ -246,8 +299,19 @@ def _read_rows(connection: Connection, *conditions: Any) -> list[ParkedRow]:
     columns = *_parked["consumer", "event_id", "source"], _select_shown_state(_parked.state), _parked.attempts, _ERROR
     query = select(*columns, _hold.claim, _parked.parked_at, _hold.due_at).select_from(_WITH_HOLD).where(*conditions)
     query = with_index(query, inbox_parked, "pillarbox_inbox_parked_event").order_by(_parked.event_id).limit(PAGE_SIZE)
+
     rows: Sequence[Any] = connection.execute(query).all()
     return [
-        ParkedRow._make((*values, claim != "", aware(parked_at), due_at and aware(due_at)))
-        for *values, claim, parked_at, due_at in rows
+        ParkedRow(
+            consumer=consumer,
+            event_id=event_id,
+            source=source,
+            state=state,
+            attempts=attempts,
+            error=error,
+            is_claimed=claim != "",
+            parked_at=aware(parked_at),
+            due_at=aware(due_at) if due_at else None,
+        )
+        for consumer, event_id, source, state, attempts, error, claim, parked_at, due_at in rows
     ]

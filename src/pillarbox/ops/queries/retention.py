@@ -67,6 +67,7 @@ def describe_unpruned_consumers(connection: Connection) -> list[str]:
         " (SELECT applied_at FROM pillarbox_inbox_event WHERE consumer = ? AND event_id > ?"
         " ORDER BY event_id LIMIT 20) r"
     )
+
     descriptions = []
     for name in islice(iter_consumers(connection), _MAX_CONSUMERS):
         oldest = float(execute(connection, oldest_record, name, AFTER_BUSINESS_KEYS).scalar() or 0)
@@ -76,7 +77,9 @@ def describe_unpruned_consumers(connection: Connection) -> list[str]:
                 reason = problem or "No running consumer prunes it."
                 descriptions.append(f"{name} has a record that is {format_age(oldest)} old. {reason}")
 
-    return [] if descriptions and connection.scalar(text(f"{by_command} LIMIT 1")) else descriptions
+    if descriptions and connection.scalar(text(f"{by_command} LIMIT 1")):
+        return []
+    return descriptions
 
 
 def has_forced_prune(connection: Connection) -> bool:

@@ -98,8 +98,11 @@ def record_failure(system: str, gaps: list[Gap]) -> Iterator[None]:
 
 def format_consumer_options(consumer: str, inbox: str | None) -> str:
     """Return the options that select a consumer in a command. `inbox` is the masked URL of its own database, if any."""
-    database = [] if inbox is None else ["--inbox", "URL" if MASK in inbox else inbox]
-    return shlex.join(["--consumer", consumer, *database])
+    options = ["--consumer", consumer]
+    if inbox is not None:
+        url = "URL" if MASK in inbox else inbox
+        options += ["--inbox", url]
+    return shlex.join(options)
 
 
 def build_unreadable_broker_gap(broker: BrokerAccess | None) -> Gap:
