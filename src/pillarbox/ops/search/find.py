@@ -90,7 +90,9 @@ def parse_event_id(text: str) -> str:
 
 def resolve_time(transactions: Transactions, time_or_age: TimeOrAge) -> datetime:
     """Convert an age to a time using the database's clock, because this machine's clock may be wrong."""
-    return transactions.read(clock.read) - time_or_age if isinstance(time_or_age, timedelta) else time_or_age
+    if isinstance(time_or_age, timedelta):
+        return transactions.read(clock.read) - time_or_age
+    return time_or_age
 
 
 def find(
@@ -122,7 +124,6 @@ def find(
     except DatabaseError as error:
         if search.result.next is None:  # No window has been read, so there is no partial result to return.
             raise
-
         return replace(search.result, error=error.message)
 
     return search.result
@@ -139,9 +140,11 @@ class _Search:
 
     def run(self, criteria: EventFilter, before: Position | None) -> None:
         candidates = self._transactions.read(partial(_find_candidate_row_ids, criteria=criteria))
-        row_ids = candidates if before is None else range(candidates.start, min(candidates.stop, before.row_id))
-        key = criteria.likely_key
+        row_ids = candidates
+        if before is not None:
+            row_ids = range(candidates.start, min(candidates.stop, before.row_id))
 
+        key = criteria.likely_key
         starts_in_key = before is None or before.in_key or criteria.key is not None
         if key is not None and starts_in_key and candidates:
             self._scan(replace(criteria, key=key), row_ids)
@@ -204,14 +207,17 @@ def find_everywhere(
     The deliveries include their states in the consumers of `inboxes`. If one fails, the result has its error.
     """
     _check_storable(criteria)
-    matches = [
-        transactions.read(partial(search_consumers, criteria=criteria, limit=limit, consumer=consumer))
-        for transactions, consumer in failures.owners
-        if consumer is not None and before is None
-    ]
+
+    matches = []
+    for transactions, consumer in failures.owners:
+        if consumer is not None and before is None:
+            search = partial(search_consumers, criteria=criteria, limit=limit, consumer=consumer)
+            matches.append(transactions.read(search))
     failed = tuple(failure for match in matches for failure in match.failures)
+
     result = SearchResult()
-    for outbox in (owner.transactions for owner in failures.owners if owner.consumer is None):
+    outboxes = [owner.transactions for owner in failures.owners if owner.consumer is None]
+    for outbox in outboxes:
         try:
             result = find(outbox, criteria, limit=limit, before=before, timeout=timeout)
         except InvalidEventIdError:
@@ -243,8 +249,11 @@ def _look_up_in_inboxes(result: SearchResult, inboxes: Sequence[Transactions]) -
 def _find_candidate_row_ids(connection: Connection, criteria: EventFilter) -> range:
     if criteria.event_id is None:
         return events.row_ids_between(connection, criteria.since, criteria.until)
+
     matches = events.get_by_event_ids(connection, [parse_event_id(criteria.event_id)])
-    return range(matches[0].id, matches[0].id + 1) if matches else range(0)
+    if not matches:
+        return range(0)
+    return range(matches[0].id, matches[0].id + 1)
 
 
 def merge_by_time(
@@ -265,6 +274,7 @@ def merge_by_time(
 
 
 def _check_storable(criteria: EventFilter) -> None:
-    for text in (value for value in astuple(criteria) if isinstance(value, str)):
+    texts = [value for value in astuple(criteria) if isinstance(value, str)]
+    for text in texts:
         if "\0" in text or text.encode(errors="replace").decode() != text:
             raise ConfigError(f"Cannot search for {text[:80]!r}.", fix="Use valid UTF-8 text without NUL characters.")

@@ -47,8 +47,9 @@ def open_systems(
     timeouts = Timeouts(connect=min(timeout, 5), statement=timeout, lock=min(timeout, 5))
     checks = map_concurrently(_check_outbox, outboxes) if len(outboxes) > 1 else {}
     errors = {name: error for name, error in checks.items() if error is not None}
-    if setup_error := next((error for error in errors.values() if not isinstance(error, DatabaseError)), None):
-        raise setup_error
+    for error in errors.values():
+        if not isinstance(error, DatabaseError):
+            raise error
 
     given_databases = [*map(resolve_database, outboxes.values()), *inboxes]
     outboxes = {name: config for name, config in outboxes.items() if name not in errors}
@@ -66,17 +67,21 @@ def open_systems(
         for engine in stack.enter_context(open_other_inboxes(configured, besides=given_databases, timeouts=timeouts)):
             all_databases[mask_database_url(engine.url)] = Transactions(engine, tries=2)
 
+        outbox_accesses = []
+        for name, config in outboxes.items():
+            _, transactions = outbox_databases[name]
+            broker = _broker_access(config, timeout)
+            outbox_accesses.append(OutboxAccess(name, transactions, broker, config.retention.keep))
+
+        inbox_accesses = [
+            InboxAccess(url, transactions, optional=url not in inbox_databases)
+            for url, transactions in all_databases.items()
+        ]
         yield Systems(
-            tuple(
-                OutboxAccess(name, outbox_databases[name][1], _broker_access(config, timeout), config.retention.keep)
-                for name, config in outboxes.items()
-            ),
-            tuple(
-                InboxAccess(url, transactions, optional=url not in inbox_databases)
-                for url, transactions in all_databases.items()
-            ),
-            consumers or {},
-            tuple(Gap.from_error(name, error) for name, error in errors.items()),
+            outboxes=tuple(outbox_accesses),
+            inboxes=tuple(inbox_accesses),
+            consumers=consumers or {},
+            unavailable=tuple(Gap.from_error(name, error) for name, error in errors.items()),
         )
 
 
@@ -89,8 +94,10 @@ def _check_outbox(config: Config) -> None:
 def _broker_access(config: Config, timeout: int) -> BrokerAccess | None:
     if config.broker is None:
         return None
+
     broker = resolve_broker(config)
     if not broker.adapter.topic_reader:
         return BrokerAccess(None)
+
     create_reader = broker.load("topic_reader")
     return BrokerAccess(lambda: closing(create_reader(timeout=timeout)))

@@ -115,13 +115,15 @@ def reconcile(
         outboxes[0].transactions.read(check_schema)
         with open_scratch_store(scratch_path) as store:
             since, until, row_ids = _determine_period(systems, outboxes, scope, store, resume=resume)
-            collector = Collector(systems, outboxes, scope, store, since, on_progress)
+            collector = Collector(
+                systems=systems, outboxes=outboxes, scope=scope, store=store, since=since, on_progress=on_progress
+            )
             rows_read = Counter[str]()
             expected = collector.collect(row_ids, until.timestamp())
+
             with partial_path.open("wb") as file:
                 results = _classify_all(store, expected, systems, rows_read, collector.gaps)
-                summary = _write_results(results, file, examples)
-
+                found, benign, first_examples = _write_results(results, file, examples)
             partial_path.replace(output_path)
 
         checked = [
@@ -130,11 +132,19 @@ def reconcile(
             if state.routes or not (rows_read["outbox"] or name in expected.unrelated_consumers)
         ]
         report = Report(
-            since, until, dict(rows_read), *summary, tuple(collector.gaps), tuple(checked), tuple(collector.unchecked)
+            since=since,
+            until=until,
+            read=dict(rows_read),
+            found=found,
+            benign=benign,
+            examples=first_examples,
+            gaps=tuple(collector.gaps),
+            consumers=tuple(checked),
+            unchecked=tuple(collector.unchecked),
         )
+
         if report.complete:
             scratch_path.unlink()
-
         return report
 
 
@@ -145,7 +155,8 @@ def _prepare_output_paths(out: Path | None) -> Iterator[tuple[Path, Path, Path]]
         raise InvalidFileError(f"{out} is not a regular file.")
 
     try:
-        with TemporaryDirectory(prefix="pillarbox-") if out is None else nullcontext("") as directory:
+        directory_context = TemporaryDirectory(prefix="pillarbox-") if out is None else nullcontext("")
+        with directory_context as directory:
             path = out or Path(directory, "reconcile")
             yield path, Path(f"{path}.work"), Path(f"{path}.part")
     except OSError as error:
@@ -246,4 +257,5 @@ def _write_results(
         if counts[result.kind] <= max_examples:
             examples.append(result)
 
-    return {kind: counts[kind] for kind in DiscrepancyKind if kind in counts}, dict(benign), tuple(examples)
+    found = {kind: counts[kind] for kind in DiscrepancyKind if kind in counts}
+    return found, dict(benign), tuple(examples)

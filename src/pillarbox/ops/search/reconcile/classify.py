@@ -103,7 +103,9 @@ def classify_event(observations: Sequence[Observation], expected: Expectations) 
             reached_broker.append(delivery)
 
     yield from _check_consumers(reached_broker, observations, expected)
-    if len({(observation.system, observation.name) for observation in observations}) < len(observations):
+
+    places = {(observation.system, observation.name) for observation in observations}
+    if len(places) < len(observations):
         yield from _find_duplicates(observations)
 
 
@@ -136,8 +138,10 @@ def _classify_unpublished(delivery: Observation) -> Discrepancy | BenignReason:
     if delivery.state in ("ORPHAN", "DEAD"):
         kind = DiscrepancyKind(delivery.state.lower())
         return Discrepancy(kind, delivery.event_id, delivery.name, delivery.detail, delivery.destination_no)
-    is_final = delivery.state in ("DISCARDED", "CANCELED", "ERASED")
-    return BenignReason(delivery.state.lower()) if is_final else BenignReason.IN_FLIGHT
+
+    if delivery.state in ("DISCARDED", "CANCELED", "ERASED"):
+        return BenignReason(delivery.state.lower())
+    return BenignReason.IN_FLIGHT
 
 
 def _check_broker(
@@ -150,7 +154,6 @@ def _check_broker(
     if receipt.offset is None:
         if topic.compacted or (_creation_time_upper_bound([receipt]) or 0.0) < topic.expired_before:
             return BenignReason.EXPIRED
-
         return _build_discrepancy(DiscrepancyKind.LOST, receipt, receipt.name, "it has a receipt")
 
     retained = topic.retained.get(receipt.partition, range(0))
@@ -170,14 +173,16 @@ def _check_consumers(
     applied_by = {record.name for record in _filter_by_system(observations, "inbox")}
     accounted_for = set(applied_by)
     for parked in _filter_by_system(observations, "parked"):
-        if parked.name not in accounted_for:
-            accounted_for.add(parked.name)
-            if parked.state in ("HELD", "PENDING") and (parked.at or 0.0) > expected.in_flight_after:
-                yield BenignReason.IN_FLIGHT
-            else:
-                is_dead = parked.state == "DEAD"
-                kind = DiscrepancyKind.CONSUMER_DEAD_LETTER if is_dead else DiscrepancyKind.CONSUMER_WAITING
-                yield Discrepancy(kind, parked.event_id, parked.name, parked.detail)
+        if parked.name in accounted_for:
+            continue
+
+        accounted_for.add(parked.name)
+        if parked.state in ("HELD", "PENDING") and (parked.at or 0.0) > expected.in_flight_after:
+            yield BenignReason.IN_FLIGHT
+        elif parked.state == "DEAD":
+            yield Discrepancy(DiscrepancyKind.CONSUMER_DEAD_LETTER, parked.event_id, parked.name, parked.detail)
+        else:
+            yield Discrepancy(DiscrepancyKind.CONSUMER_WAITING, parked.event_id, parked.name, parked.detail)
 
     # An "effect" observation is a consumer's call to another service with an unknown outcome.
     for effect in _filter_by_system(observations, "effect"):
@@ -185,7 +190,10 @@ def _check_consumers(
         yield Discrepancy(DiscrepancyKind.IN_DOUBT, effect.event_id, effect.name, effect.detail)
 
     for name, consumer in expected.consumers.items():
-        for receipt in receipts if name not in accounted_for else ():
+        if name in accounted_for:
+            continue
+
+        for receipt in receipts:
             if receipt.route in consumer.routes:
                 yield _classify_unapplied(receipt, name, consumer, expected.in_flight_after)
 
@@ -214,9 +222,11 @@ def _find_duplicates(observations: Sequence[Observation]) -> Iterator[Discrepanc
         copies = [observation for observation in _filter_by_system(observations, system) if observation.name == name]
         if system == "broker" and count > max(1, counts["outbox", name]):
             yield Discrepancy(DiscrepancyKind.DUPLICATE, event_id, name, "; ".join(map(_describe, copies[:10])))
-        # The rows of the user's query on a consumer's tables are counted per URL, because two can name one database.
-        elif system == "applied" and (rows := max(Counter(copy.detail for copy in copies).values())) > 1:
-            yield Discrepancy(DiscrepancyKind.APPLIED_TWICE, event_id, name, f"its query returns {rows} rows")
+        elif system == "applied":
+            # The rows of the user's query are counted per URL, because two URLs can name one database.
+            rows = max(Counter(copy.detail for copy in copies).values())
+            if rows > 1:
+                yield Discrepancy(DiscrepancyKind.APPLIED_TWICE, event_id, name, f"its query returns {rows} rows")
         # Records with equal times are the same record, read through two URLs of one database.
         elif system == "inbox" and len({copy.at for copy in copies}) > 1:
             yield Discrepancy(DiscrepancyKind.APPLIED_TWICE, event_id, name, f"it has records in {count} inboxes")
@@ -224,7 +234,14 @@ def _find_duplicates(observations: Sequence[Observation]) -> Iterator[Discrepanc
 
 def _build_discrepancy(kind: DiscrepancyKind, receipt: Observation, where: str, evidence: str) -> Discrepancy:
     sent_at = datetime.fromtimestamp(receipt.at or 0.0, UTC)
-    return Discrepancy(kind, receipt.event_id, where, evidence, receipt.destination_no, sent_at)
+    return Discrepancy(
+        kind=kind,
+        event_id=receipt.event_id,
+        where=where,
+        evidence=evidence,
+        destination_no=receipt.destination_no,
+        sent_at=sent_at,
+    )
 
 
 def _describe(observation: Observation) -> str:
@@ -246,7 +263,8 @@ def _creation_time_upper_bound(observations: Sequence[Observation]) -> float | N
 
     This is the timestamp in a UUIDv7 event ID. For other IDs, it is the time of the earliest observation.
     """
-    if (created_at := read_creation_time(observations[0].event_id)) is not None:
+    created_at = read_creation_time(observations[0].event_id)
+    if created_at is not None:
         return created_at
     return min((observation.at for observation in observations if observation.at is not None), default=None)
 

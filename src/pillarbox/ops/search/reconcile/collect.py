@@ -126,11 +126,11 @@ class Collector:
             size = max(_SAMPLE_SIZE // len(self._outboxes), 20)
             sample += outbox.transactions.read(partial(_read_sample, below=row_ids[outbox.name].stop, size=size))
 
-        with broker.open_reader() if broker and broker.open_reader else nullcontext() as reader:
+        reader_context = broker.open_reader() if broker and broker.open_reader else nullcontext()
+        with reader_context as reader:
+            topic_of = reader.topic_of if reader else lambda destination: destination.name
             for outbox in self._outboxes:
-                self._read_outbox(
-                    outbox, row_ids[outbox.name], reader.topic_of if reader else lambda destination: destination.name
-                )
+                self._read_outbox(outbox, row_ids[outbox.name], topic_of)
 
             business_was_read = self._read_business_rows()
             topics = self._read_topics(reader, {destination for event in sample for destination in event.destinations})
@@ -173,9 +173,13 @@ class Collector:
         This is the start of the retention period. If the table shows that pruning has gone further, for example with a
         shorter `--keep`, it is the time of the oldest published event that remains.
         """
+        pruned_until = 0.0
         oldest = read_oldest_published(connection)
-        # `oldest` is (row ID, time). If row 1 still exists, nothing has been pruned.
-        pruned_until = oldest[1].timestamp() if oldest and oldest[0] > 1 else 0.0
+        if oldest:
+            row_id, oldest_time = oldest
+            if row_id > 1:  # If row 1 still exists, nothing has been pruned.
+                pruned_until = oldest_time.timestamp()
+
         return max(pruned_until, clock.read(connection).timestamp() - self._outbox.keep)
 
     def _read_business_rows(self) -> bool:
@@ -186,9 +190,12 @@ class Collector:
         with record_failure("business", self.gaps):
             for outbox in self._outboxes:
                 self._run_user_query(
-                    outbox.transactions, self._scope.business, "business", "", f"business {outbox.name}"
+                    outbox.transactions,
+                    self._scope.business,
+                    system="business",
+                    name="",
+                    source=f"business {outbox.name}",
                 )
-
             return True
 
         return False
@@ -201,14 +208,12 @@ class Collector:
         since = self._compute_start_time(transactions)
 
         def save(event_ids: list[str]) -> None:
-            self._save(
-                source, "started", [Observation(event_id, system, name, detail=source) for event_id in event_ids]
-            )
+            observations = [Observation(event_id, system, name, detail=source) for event_id in event_ids]
+            self._save(source, "started", observations)
 
         def run(connection: Connection) -> None:
             if self._store.read_checkpoint(source):
                 self._store.delete_observations(system, source)
-
             stream_event_ids(connection, sql, since, save)
 
         transactions.read(run)
@@ -245,22 +250,33 @@ class Collector:
             retained = reader.offsets(topic)
             wanted = reader.offsets(topic, self._since - _TIME_MARGIN)
             for partition, offsets in wanted.items():
-                if (lowest := receipt_offsets.get(partition)) is not None:
-                    wanted[partition] = range(max(retained[partition].start, min(offsets.start, lowest)), offsets.stop)
+                lowest = receipt_offsets.get(partition)
+                if lowest is not None:
+                    start = max(retained[partition].start, min(offsets.start, lowest))
+                    wanted[partition] = range(start, offsets.stop)
 
             return wanted
 
         def read_batches(checkpoint: list[list[int]] | None) -> _Batches:
-            # The checkpoint has one [partition, next offset, end offset] list for each partition.
-            remaining = offsets_to_read() if checkpoint is None else {row[0]: range(*row[1:]) for row in checkpoint}
+            if checkpoint is None:
+                remaining = offsets_to_read()
+            else:
+                remaining = {partition: range(next_offset, end) for partition, next_offset, end in checkpoint}
+
             for batch in reader.read(topic, dict(remaining)):
                 observations = []
                 for record in batch:
                     remaining[record.partition] = range(record.offset + 1, remaining[record.partition].stop)
                     if record.event_id:
-                        observations.append(
-                            Observation(record.event_id, "broker", topic, record.at, record.partition, record.offset)
+                        observation = Observation(
+                            event_id=record.event_id,
+                            system="broker",
+                            name=topic,
+                            at=record.at,
+                            partition=record.partition,
+                            offset=record.offset,
                         )
+                        observations.append(observation)
 
                 yield observations, [[number, offsets.start, offsets.stop] for number, offsets in remaining.items()]
 
@@ -283,7 +299,8 @@ class Collector:
                 for name, found in (consumers or {}).items():
                     records[name].event_types |= found.event_types
                     records[name].heartbeats += found.heartbeats
-                    records[name].uses_outbox |= found.uses_outbox
+                    if found.uses_outbox:
+                        records[name].uses_outbox = True
                     databases_by_consumer.setdefault(name, []).append(database)
 
         # The user may have named a consumer that was not found. If every database has responded, that consumer has no
@@ -292,7 +309,6 @@ class Collector:
             if any(has_inbox):
                 for name in self._systems.consumers:
                     records[name].uses_outbox = True
-
             if not records:
                 self.gaps.append(NO_INBOX)
 
@@ -302,7 +318,8 @@ class Collector:
             readers: Sequence[InboxAccess | OutboxAccess] = databases_by_consumer.get(name, ()) or (last,)
             with record_failure(f"the query of {name}", self.gaps):
                 for reader in readers:
-                    self._run_user_query(reader.transactions, sql, "applied", name, f"applied {name} {reader.name}")
+                    source = f"applied {name} {reader.name}"
+                    self._run_user_query(reader.transactions, sql, system="applied", name=name, source=source)
 
         return records
 
@@ -316,12 +333,14 @@ class Collector:
             # Read the parked events first, because an event gets its inbox record before it is removed from them.
             self._read_parked(database, name)
             self._read_inbox_records(database, name)
+
+            handled_types = database.transactions.read(partial(event_types.read_handled, consumer=name))
+            beats = database.transactions.read(partial(heartbeats.read, consumer=name))
             applied_sample = partial(inbox.has_applied_any, consumer=name, event_ids=sample_ids)
-            records[name] = ConsumerRecords(
-                database.transactions.read(partial(event_types.read_handled, consumer=name)),
-                database.transactions.read(partial(heartbeats.read, consumer=name)),
-                name in self._systems.consumers or not sample_ids or database.transactions.read(applied_sample),
+            uses_outbox = (
+                name in self._systems.consumers or not sample_ids or database.transactions.read(applied_sample)
             )
+            records[name] = ConsumerRecords(event_types=handled_types, heartbeats=beats, uses_outbox=uses_outbox)
 
         for state in inbox.IN_DOUBT_STATES:
             self._read_effects(database, state)
@@ -361,14 +380,20 @@ class Collector:
 
         def read_batches(checkpoint: tuple[float, str] | None) -> _Batches:
             since, after = checkpoint or (self._compute_start_time(database.transactions).timestamp(), "")
-            while page := database.transactions.read(
-                partial(read_page, since=datetime.fromtimestamp(since, UTC), after=after)
-            ):
+            while True:
+                read = partial(read_page, since=datetime.fromtimestamp(since, UTC), after=after)
+                page = database.transactions.read(read)
+                if not page:
+                    return
+
                 since = page[-1].started_at.timestamp()
                 after = page[-1].effect_id
-                not_running = (effect for effect in page if state != "started" or effect.started_at <= grace_start)
-                wanted = (effect for effect in not_running if self._systems.includes_consumer(effect.consumer))
-                yield [*map(_observe_effect, wanted)], (since, after)
+                observations = []
+                for effect in page:
+                    may_be_running = state == "started" and effect.started_at > grace_start
+                    if not may_be_running and self._systems.includes_consumer(effect.consumer):
+                        observations.append(_observe_effect(effect))
+                yield observations, (since, after)
 
         self._read_resumable(f"{state} effects in {database.name}", read_batches)
 
@@ -381,17 +406,22 @@ class Collector:
         published = self._store.published_routes()
         retired = self._read_retired_names()
         unread_topics = {route.topic for route in published} - retired
+
         consumers = {}
         for name in sorted(records):
             matches = [match for match in all_matches if match.name == name]
             applied = {match.route for match in matches}
             scope = ConsumerScope(name, records[name], self._systems.consumers.get(name, ()), applied)
+
             # For each topic and partition: when the newest event that the consumer has applied was published.
             caught_up_to = {(match.route.topic, match.partition): match.last_sent_at or 0.0 for match in matches}
-            consumers[name] = ConsumerState({*filter(scope.expects, published | applied)}, caught_up_to)
+            expected_routes = {route for route in published | applied if scope.expects(route)}
+            consumers[name] = ConsumerState(expected_routes, caught_up_to)
             unread_topics -= {route.topic for route in published if scope.receives(route)}
+
             is_retired = name in retired and not records[name].heartbeats
-            if not is_retired and (reasons := scope.describe_unchecked(published)):
+            reasons = [] if is_retired else scope.describe_unchecked(published)
+            if reasons:
                 self.unchecked += [Gap(f"consumer {name}", reason) for reason in reasons]
             elif not consumers[name].routes:
                 reason = f"it has handled none of these events; if it should have, pass --consumer {name}=DESTINATION"
@@ -416,10 +446,12 @@ class Collector:
 
     def _read_resumable(self, source: str, read_batches: Callable[[Any], _Batches]) -> None:
         checkpoint = self._store.read_checkpoint(source)
-        if checkpoint is not _FINISHED:
-            for observations, next_checkpoint in read_batches(checkpoint):
-                self._save(source, next_checkpoint, observations)
-            self._store.save(source, _FINISHED)
+        if checkpoint is _FINISHED:
+            return
+
+        for observations, next_checkpoint in read_batches(checkpoint):
+            self._save(source, next_checkpoint, observations)
+        self._store.save(source, _FINISHED)
 
     def _save(self, source: str, checkpoint: object, observations: Sequence[Observation]) -> None:
         self._store.save(source, checkpoint, observations)
@@ -441,15 +473,18 @@ def _read_expired_before(reader: TopicReader, topic: str, retained: Mapping[int,
 
 
 def _observe_delivery(delivery: DeliveryState, topic: str) -> Observation:
+    # An erased event cannot be requeued, so it is not checked.
+    state = "ERASED" if delivery.event.is_erased else delivery.state
+    at = delivery.at or delivery.event.recorded_at
     return Observation(
-        delivery.event.event_id,
-        "outbox",
-        topic,
-        (delivery.at or delivery.event.recorded_at).timestamp(),
-        delivery.partition or 0,
-        delivery.offset,
-        "ERASED" if delivery.event.is_erased else delivery.state,  # It cannot be requeued, so it is not checked.
-        delivery.destination_no,
+        event_id=delivery.event.event_id,
+        system="outbox",
+        name=topic,
+        at=at.timestamp(),
+        partition=delivery.partition or 0,
+        offset=delivery.offset,
+        state=state,
+        destination_no=delivery.destination_no,
         event_type=delivery.event.event_type,
         routing_key=delivery.destination.routing_key or "",
         detail=delivery.error or "",

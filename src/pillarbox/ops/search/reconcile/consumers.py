@@ -83,7 +83,9 @@ class ConsumerScope:
 
         # Only the broker knows its bindings, and another outbox's broker can have a topic with the same name.
         is_source = any(route.topic in report.sources for report in self._latest_reports)
-        return True if is_source and self._uses_outbox and not route.routing_key else None
+        if is_source and self._uses_outbox and not route.routing_key:
+            return True
+        return None
 
     def _handles(self, route: Route) -> bool | None:
         """Return whether the consumer needs the route's type, or None if that is unknown."""
@@ -101,6 +103,7 @@ class ConsumerScope:
     def _may_read(self, topic: str) -> bool:
         if not self._latest_reports:
             return self._uses_outbox
+
         for report in self._latest_reports:
             adapter = find_adapter(report.broker)
             if adapter is None or any(adapter.may_route(topic, source) for source in report.sources):
@@ -127,5 +130,7 @@ class ConsumerScope:
 
 def join_names(names: Collection[str]) -> str:
     """List the first ten names, and count the others."""
-    others = f" and {len(names) - _MAX_NAMES:,} more" if len(names) > _MAX_NAMES else ""
-    return ", ".join(sorted(names)[:_MAX_NAMES]) + others
+    listed = ", ".join(sorted(names)[:_MAX_NAMES])
+    if len(names) > _MAX_NAMES:
+        return f"{listed} and {len(names) - _MAX_NAMES:,} more"
+    return listed

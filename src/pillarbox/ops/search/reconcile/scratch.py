@@ -85,7 +85,11 @@ class ScratchStore:
     def read_checkpoint(self, name: str) -> Any:
         """Return the value of a checkpoint, or None if it does not exist."""
         row = self._database.execute("SELECT value FROM checkpoint WHERE name = ?", (name,)).fetchone()
-        return None if row is None else json.loads(row[0])
+        if row is None:
+            return None
+
+        (value,) = row
+        return json.loads(value)
 
     def save(self, name: str, checkpoint: object, observations: Iterable[Observation] = ()) -> None:
         """Store a checkpoint and observations in one transaction."""
@@ -105,11 +109,13 @@ class ScratchStore:
 
     def lowest_offsets(self) -> dict[str, dict[int, int | None]]:
         """Return the lowest broker offset that the outbox has recorded for any event, by topic and partition."""
-        offsets: dict[str, dict[int, int | None]] = {}
-        for topic, partition, offset in self._database.execute(
+        rows = self._database.execute(
             "SELECT name, partition_no, MIN(position) FROM observation WHERE system = 'outbox' AND state = 'SENT'"
             " GROUP BY name, partition_no"
-        ):
+        )
+
+        offsets: dict[str, dict[int, int | None]] = {}
+        for topic, partition, offset in rows:
             offsets.setdefault(topic, {})[partition] = offset
         return offsets
 

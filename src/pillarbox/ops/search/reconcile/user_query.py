@@ -55,8 +55,12 @@ def _normalize_event_id(value: object) -> str:
     """Convert any representation of a UUID to text. Other values are kept, so that `reconcile` can report them."""
     if isinstance(value, (bytes, memoryview)):
         value = UUID(bytes=bytes(value)) if len(value) == 16 else bytes(value).decode(errors="replace")
+
+    if isinstance(value, UUID):
+        return str(value)
+
     try:
-        return str(value if isinstance(value, UUID) else UUID(str(value)))
+        return str(UUID(str(value)))
     except ValueError:
         return "NULL" if value is None else str(value)
 
@@ -66,6 +70,7 @@ def _read_only(connection: Connection) -> Iterator[None]:
     enter, leave = _READ_ONLY_MODE[dialect_of(connection)]
     for statement in enter:
         connection.exec_driver_sql(statement)
+
     try:
         yield
     finally:

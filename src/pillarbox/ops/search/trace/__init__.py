@@ -34,4 +34,6 @@ def trace(systems: Systems, event_id: str) -> Trace:
     Raises:
         InvalidEventIdError: The event ID is neither a UUID nor derived from another producer's ID (PB-077).
     """
-    return Trace.from_facts(collect_facts(systems, event_id if is_derived_id(event_id) else parse_event_id(event_id)))
+    if not is_derived_id(event_id):
+        event_id = parse_event_id(event_id)
+    return Trace.from_facts(collect_facts(systems, event_id))

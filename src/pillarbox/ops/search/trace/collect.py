@@ -119,15 +119,16 @@ def collect_facts(systems: Systems, event_id: str) -> TraceFacts:
         broker = outbox.broker
         with record_failure(outbox.name, gaps):
             facts = outbox.transactions.read(partial(_read_outbox, name=outbox.name, event_id=event_id))
-
         if facts.outbox or facts.archived_at:
             break
 
     if facts.outbox is None and facts.has_outbox:
         gaps.append(Gap(BROKER, gettext("the event's offset is not recorded; use `reconcile` to search whole topics")))
 
-    at_broker = _check_broker(broker, facts.outbox.deliveries if facts.outbox else (), gaps)
-    return replace(_read_inboxes(systems, facts, gaps), at_broker=tuple(at_broker), gaps=tuple(gaps))
+    deliveries = facts.outbox.deliveries if facts.outbox else ()
+    at_broker = _check_broker(broker, deliveries, gaps)
+    facts = _read_inboxes(systems, facts, gaps)
+    return replace(facts, at_broker=tuple(at_broker), gaps=tuple(gaps))
 
 
 def _read_outbox(connection: Connection, name: str, event_id: str) -> TraceFacts:
@@ -172,17 +173,20 @@ def _check_broker(
 ) -> list[tuple[DeliveryState, Presence]]:
     """Return whether the broker still has each published delivery."""
     published = [delivery for delivery in deliveries if delivery.state == "SENT"]
-    presences = list[tuple[DeliveryState, Presence]]()
-    if published and broker and broker.open_reader:
-        with record_failure(BROKER, gaps), broker.open_reader() as reader:
-            for delivery in published:
-                if delivery.offset is None:
-                    reason = gettext("the event's offset is not recorded; use `reconcile` to search whole topics")
-                    gaps.append(Gap(BROKER, reason))
-                else:
-                    presences.append((delivery, _check_position(reader, delivery, delivery.offset)))
-    elif published:
+    if not published:
+        return []
+    if not (broker and broker.open_reader):
         gaps.append(build_unreadable_broker_gap(broker))
+        return []
+
+    presences = list[tuple[DeliveryState, Presence]]()
+    with record_failure(BROKER, gaps), broker.open_reader() as reader:
+        for delivery in published:
+            if delivery.offset is None:
+                reason = gettext("the event's offset is not recorded; use `reconcile` to search whole topics")
+                gaps.append(Gap(BROKER, reason))
+            else:
+                presences.append((delivery, _check_position(reader, delivery, delivery.offset)))
 
     return presences
 
@@ -198,8 +202,9 @@ def _check_position(reader: TopicReader, delivery: DeliveryState, offset: int) -
     event_ids = [record.event_id for batch in batches for record in batch]
     if event_ids == [delivery.event.event_id]:
         return "there"
-
-    return "expired" if not event_ids and reader.is_compacted(topic) else "missing"
+    if not event_ids and reader.is_compacted(topic):
+        return "expired"
+    return "missing"
 
 
 def _read_inboxes(systems: Systems, facts: TraceFacts, gaps: list[Gap]) -> TraceFacts:
@@ -208,7 +213,9 @@ def _read_inboxes(systems: Systems, facts: TraceFacts, gaps: list[Gap]) -> Trace
     has_inbox = list[bool]()  # One entry for each database that responded.
     for database in systems.inboxes:
         with record_failure(f"inbox {database.name}", gaps):
-            if not (facts.outbox or facts.archived_at or any(record.applied_at or record.parked for record in records)):
+            is_in_outbox = facts.outbox or facts.archived_at
+            is_found = is_in_outbox or any(record.applied_at or record.parked for record in records)
+            if not is_found:
                 resolve = partial(inbox.resolve_producer_id, event_id=facts.event_id)
                 facts = replace(facts, event_id=database.transactions.read(resolve))
 
@@ -222,18 +229,19 @@ def _read_inboxes(systems: Systems, facts: TraceFacts, gaps: list[Gap]) -> Trace
 
             has_inbox.append(inbox_records is not None)
 
-    if outbox := facts.outbox:
+    all_responded = len(has_inbox) == len(systems.inboxes)
+    outbox = facts.outbox
+    if outbox:
         states = [state for state in states if systems.includes_consumer(state.consumer)]
-        add = partial(add_consumer_states, states=states, complete=0 < len(has_inbox) == len(systems.inboxes))
+        add = partial(add_consumer_states, states=states, complete=bool(has_inbox) and all_responded)
         outbox = replace(outbox, deliveries=add(outbox.deliveries), neighbors=add(outbox.neighbors))
         facts = replace(facts, outbox=outbox)
 
     # If a database did not respond, it may have a consumer's record. So report missing records only if all responded.
-    if len(has_inbox) == len(systems.inboxes):
+    if all_responded:
         if any(has_inbox):
             without_records = systems.consumers.keys() - {record.name for record in records}
             records += [ConsumerRecord(name, expected=True) for name in sorted(without_records)]
-
         if not records:
             gaps.append(NO_INBOX)
 
@@ -265,19 +273,28 @@ def _read_inbox(
     applied_at = inbox.read_applied_times(connection, facts.event_id, consumers)
     effects = inbox.find_effects(connection, facts.event_id)
     subscribed = _find_subscribed(connection, facts.outbox.event) if facts.outbox else set()
-    return [
-        ConsumerRecord(
+
+    records = []
+    for name in sorted({*consumers, *(effect.consumer for effect in effects)}):
+        if not systems.includes_consumer(name):
+            continue
+
+        parked_row = None
+        if name not in applied_at:
+            parked_row = next((row for row in parked if row.consumer == name), None)
+
+        record = ConsumerRecord(
             name,
             expected=name in systems.consumers or name in subscribed,
             applied_at=applied_at.get(name),
             effects=tuple(effect for effect in effects if effect.consumer == name),
-            parked=next((row for row in parked if row.consumer == name and name not in applied_at), None),
+            parked=parked_row,
             traceback=tracebacks.get(name, ""),
             actions=tuple(row for row in actions if row.consumer == name),
         )
-        for name in sorted({*consumers, *(effect.consumer for effect in effects)})
-        if systems.includes_consumer(name)
-    ]
+        records.append(record)
+
+    return records
 
 
 def _find_subscribed(connection: Connection, event: EventRow) -> set[str]:

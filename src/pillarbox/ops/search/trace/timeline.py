@@ -67,7 +67,9 @@ def build_verdict(facts: TraceFacts) -> Verdict:
 
     if problem := next(_find_problems(facts), None):
         return problem
-    if unavailable := ", ".join(dict.fromkeys(gap.system for gap in facts.gaps if gap.failed)):
+
+    unavailable = ", ".join(dict.fromkeys(gap.system for gap in facts.gaps if gap.failed))
+    if unavailable:
         return Verdict("unknown", gettext("Unknown: no response from {systems}.", systems=unavailable))
 
     applied_by = ", ".join(consumer.name for consumer in facts.consumers if consumer.applied_at)
@@ -79,9 +81,10 @@ def build_verdict(facts: TraceFacts) -> Verdict:
             summary = gettext("Scheduled for {time:%F %T} UTC.", time=delivery.due_at)
             return Verdict("scheduled", summary, ok=True)
 
-    if late_consumers := ", ".join(
+    late_consumers = ", ".join(
         consumer.name for consumer in facts.consumers if consumer.expected and not consumer.applied_at
-    ):
+    )
+    if late_consumers:
         summary = gettext("Published, but not yet handled by {consumers}.", consumers=late_consumers)
         return Verdict("not_applied", summary, _reconcile_command(facts.outbox))
 
@@ -127,7 +130,9 @@ def _find_problems(facts: TraceFacts) -> Iterator[Verdict]:
         yield Verdict("pending", summary, "pillarbox debezium confirm")
 
     for state in ("ORPHAN", "DEAD", "HELD", "RETRY", "PENDING", "DISCARDED"):
-        yield from (_unpublished_verdict(delivery) for delivery in deliveries if delivery.state == state)
+        for delivery in deliveries:
+            if delivery.state == state:
+                yield _unpublished_verdict(delivery)
 
     for delivery, presence in facts.at_broker:
         if presence == "missing" and facts.outbox:
@@ -182,8 +187,9 @@ def _describe_parked(parked: ParkedRow) -> str:
         return gettext("behind a dead letter")
     if parked.state == "RETRY":
         return gettext("attempt {number} is due at {time:%F %T} UTC", number=parked.attempts + 1, time=parked.due_at)
-
-    return gettext("behind a failed event") if parked.state == "HELD" else gettext("waiting for a worker")
+    if parked.state == "HELD":
+        return gettext("behind a failed event")
+    return gettext("waiting for a worker")
 
 
 def _unpublished_verdict(delivery: DeliveryState) -> Verdict:
@@ -199,16 +205,13 @@ def _unpublished_verdict(delivery: DeliveryState) -> Verdict:
             return Verdict("dead", summary, f"pillarbox failures replay {event_id}")
         case "HELD":
             summary = gettext("Held in the relay, for {to}: {error}", to=destination, error=error)
-            return Verdict(
-                "held", summary, f"pillarbox failures list --destination {shlex.quote(delivery.destination.name)}"
-            )
+            return Verdict("held", summary, f"pillarbox failures list --destination {shlex.quote(destination)}")
         case "RETRY":
             summary = gettext("Retrying in the relay, for {to}: {error}", to=destination, error=error)
             return Verdict("retry", summary, f"pillarbox failures show {event_id}")
         case "DISCARDED":
-            return Verdict(
-                "discarded", gettext("Discarded by an operator. It will not be published to {to}.", to=destination)
-            )
+            summary = gettext("Discarded by an operator. It will not be published to {to}.", to=destination)
+            return Verdict("discarded", summary)
         case _:
             summary = gettext("Committed, and waiting for a relay to publish it to {to}.", to=destination)
             return Verdict("pending", summary, "pillarbox status")
@@ -227,7 +230,9 @@ def build_timeline(facts: TraceFacts) -> tuple[Step, ...]:
     steps = _outbox_steps(facts.outbox) if facts.outbox else []
     if facts.archived_at:
         steps.append(Step(facts.archived_at, gettext("outbox"), gettext("pruned, and copied to pillarbox_archive")))
+
     steps += [_broker_step(delivery, presence) for delivery, presence in facts.at_broker]
+
     is_erased = facts.outbox is not None and facts.outbox.event.is_erased
     for consumer in facts.consumers:
         steps += _sort_by_time(_consumer_steps(consumer, is_erased=is_erased))
@@ -246,7 +251,6 @@ def _outbox_steps(outbox: OutboxRecord) -> list[Step]:
             description = gettext("no response from {to} (relay {relay})", to=destination, relay=attempt.relay)
         else:
             description = gettext("rejected by {to} (relay {relay})", to=destination, relay=attempt.relay)
-
         history.append(Step(attempt.attempted_at, outbox.name, description, attempt.error, "bad"))
 
     for repair in outbox.repairs:
@@ -291,6 +295,7 @@ def _broker_step(delivery: DeliveryState, presence: Presence) -> Step:
     position = _format_position(delivery)
     if presence == "missing":
         return Step(None, gettext("broker"), gettext("not found at {position}", position=position), outcome="bad")
+
     if presence == "expired":
         description = gettext("removed by retention or compaction from {position}", position=position)
     else:
@@ -299,11 +304,17 @@ def _broker_step(delivery: DeliveryState, presence: Presence) -> Step:
 
 
 def _consumer_steps(consumer: ConsumerRecord, *, is_erased: bool) -> Iterator[Step]:
+    outcome: StepOutcome
     for effect in consumer.effects:
         description = gettext(
             "effect {step}: {state} (attempt {number})", step=effect.step, state=effect.state, number=effect.attempts
         )
-        outcome: StepOutcome = "bad" if effect.error else "good" if effect.state == "done" else "open"
+        if effect.error:
+            outcome = "bad"
+        elif effect.state == "done":
+            outcome = "good"
+        else:
+            outcome = "open"
         yield Step(effect.started_at, consumer.name, description, effect.error or "", outcome)
 
     for row in consumer.actions:
@@ -314,7 +325,8 @@ def _consumer_steps(consumer: ConsumerRecord, *, is_erased: bool) -> Iterator[St
     if parked := consumer.parked:
         yield Step(parked.parked_at, consumer.name, gettext("received"), outcome="open")
         description = gettext("{state}: {detail}", state=STATE_NAMES[parked.state], detail=_describe_parked(parked))
-        yield Step(None, consumer.name, description, parked.error, "bad" if parked.error else "open")
+        outcome = "bad" if parked.error else "open"
+        yield Step(None, consumer.name, description, parked.error, outcome)
     elif not consumer.applied_at:
         yield Step(None, consumer.name, gettext("no inbox record"), outcome="open")
     elif not consumer.is_discarded:  # Discarding also writes an inbox record.
