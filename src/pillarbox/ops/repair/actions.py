@@ -84,6 +84,7 @@ class RelayFailureSnapshot:
         last_failed_at = None
         possibly_delivered = 0
         old_events = 0
+
         while page := list(islice(remaining, PAGE_SIZE)):
             row_ids.extend(row.id for row in page)
             destination_nos.extend(row.destination_no for row in page)
@@ -93,7 +94,14 @@ class RelayFailureSnapshot:
             possibly_delivered += relay_failures.count_possibly_delivered(connection, page)
             old_events += count_old_events(connection, (row.id for row in page))
 
-        return cls(row_ids, destination_nos, was_dead, last_failed_at, possibly_delivered, old_events)
+        return cls(
+            row_ids=row_ids,
+            destination_nos=destination_nos,
+            was_dead=was_dead,
+            last_failed_at=last_failed_at,
+            possibly_delivered=possibly_delivered,
+            old_events=old_events,
+        )
 
     def __len__(self) -> int:
         return len(self.row_ids)
@@ -105,13 +113,14 @@ class RelayFailureSnapshot:
 
     def apply(self, connection: Connection, action: Action, by: str, reason: str) -> int:
         """Change the rows that are still the same failure, and return their number."""
-        was_dead = dict(zip(zip(self.row_ids, self.destination_nos, strict=True), self.was_dead, strict=True))
-        rows = [
-            row
-            for row in relay_failures.read_by_row_ids(connection, self.row_ids)
-            if (row.id, row.destination_no) in was_dead
-            and _is_same_failure(row, was_dead[row.id, row.destination_no], self.last_failed_at)
-        ]
+        delivery_ids = zip(self.row_ids, self.destination_nos, strict=True)
+        was_dead = dict(zip(delivery_ids, self.was_dead, strict=True))
+        rows = []
+        for row in relay_failures.read_by_row_ids(connection, self.row_ids):
+            delivery_id = (row.id, row.destination_no)
+            if delivery_id in was_dead and _is_same_failure(row, was_dead[delivery_id], self.last_failed_at):
+                rows.append(row)
+
         changes = {
             "replay": repair_sql.replay_rows,
             "discard": repair_sql.discard_rows,
@@ -125,6 +134,7 @@ class RelayFailureSnapshot:
         first = next((state for state in deliveries if state.destination_no == self.destination_nos[0]), None)
         if first is None or first.state == "SENT":  # None: the event was published and has already been pruned.
             return None
+
         has_failed = first.state == "DEAD" or (first.state == "RETRY" and (first.at or replayed_at) > replayed_at)
         return Unfinished(first.event.event_id, first.state, first.error, has_failed)
 
@@ -144,7 +154,8 @@ class ConsumerSnapshot:
     def of(cls, consumer: str, rows: Iterable[ConsumerFailureRow]) -> ConsumerSnapshot:
         found = {row.event_id: (row.state == "DEAD", row.error_at) for row in rows}
         last_failed_at = max((at for _, at in found.values() if at), default=None)
-        return cls(consumer, [*found], [int(is_dead) for is_dead, _ in found.values()], last_failed_at)
+        was_dead = [int(is_dead) for is_dead, _ in found.values()]
+        return cls(consumer, event_ids=[*found], was_dead=was_dead, last_failed_at=last_failed_at)
 
     def __len__(self) -> int:
         return len(self.event_ids)
@@ -158,35 +169,42 @@ class ConsumerSnapshot:
         rows = [row for row in rows if _is_same_failure(row, was_dead[row.event_id], self.last_failed_at)]
         dead = [row.event_id for row in rows if row.state == "DEAD"]
         retrying = [row.event_id for row in rows if row.state == "RETRY"]
+
         act = partial(operator_actions.act, connection, self.consumer, by=operator_actions.Operator(by, reason))
         if action == "replay":
             return len(act(dead, "replay")) + len(act(retrying, "retry"))
         if action == "release":
             return len(act([row.event_id for row in rows if row.key_hash < UNORDERED], "release"))
-
         return len(act(dead + retrying, "discard"))
 
     def read_first(self, connection: Connection, replayed_at: datetime) -> Unfinished | None:
         event_id = self.event_ids[0]
         rows = consumer_failures.read_rows(connection, self.consumer, [event_id])
-        if not rows and (new_id := consumer_failures.find_new_id(connection, self.consumer, event_id)):
-            event_id = new_id
-            rows = consumer_failures.read_rows(connection, self.consumer, [new_id])
+        if not rows:
+            new_id = consumer_failures.find_new_id(connection, self.consumer, event_id)
+            if new_id:
+                event_id = new_id
+                rows = consumer_failures.read_rows(connection, self.consumer, [new_id])
 
-        for row in rows:
+        if rows:
+            row = rows[0]
             # The first failure is the result, because the consumer would retry the event for hours.
             has_failed = row.state == "DEAD" or _failed_after(row, replayed_at)
             return Unfinished(event_id, row.state, row.error, has_failed)
 
-        is_discarded = consumer_states.is_discarded(connection, self.consumer, event_id)
-        return Unfinished(event_id, "DISCARDED", None, has_failed=False) if is_discarded else None
+        if consumer_states.is_discarded(connection, self.consumer, event_id):
+            return Unfinished(event_id, "DISCARDED", None, has_failed=False)
+        return None
 
 
 FailureSnapshot = RelayFailureSnapshot | ConsumerSnapshot
 
 
 def _is_same_failure(row: FailureRow | ConsumerFailureRow, was_dead: int, last_failed_at: datetime | None) -> bool:
-    """A retry is expected to fail again. A dead letter changes only if another operator has acted on it."""
+    """Return True if the row is still the failure that the snapshot has recorded.
+
+    A retry is expected to fail again. A dead letter changes only if another operator has acted on it.
+    """
     return not was_dead or (row.state == "DEAD" and not _failed_after(row, last_failed_at))
 
 
@@ -250,9 +268,12 @@ def apply(
     repair_sql.check_operator_name(by)
     clock = clock or SystemClock()
     size = BATCH_SIZE if rate <= 0 else max(1, min(BATCH_SIZE, int(rate)))
-    for batch in (snapshot[start : start + size] for start in range(0, len(snapshot), size)):
+
+    for start in range(0, len(snapshot), size):
+        batch = snapshot[start : start + size]
         started = clock.monotonic()  # The rate is applied per batch, so a slow batch is not followed by a burst.
-        if changed := transactions.write(partial(batch.apply, action=action, by=by, reason=reason)):
+        changed = transactions.write(partial(batch.apply, action=action, by=by, reason=reason))
+        if changed:
             yield changed
             if rate > 0:
                 sleep(max(0.0, started + changed / rate - clock.monotonic()))
@@ -269,6 +290,7 @@ def replay_first(
     replayed_at = transactions.read(database_clock.read)
     deadline = time.monotonic() + timeout
     replayed = sum(apply(transactions, snapshot[:1], "replay", by=by, reason=reason))
+
     while True:
         first = transactions.read(partial(snapshot.read_first, replayed_at=replayed_at))
         if first is None or first.has_failed or first.state == "DISCARDED" or time.monotonic() > deadline:

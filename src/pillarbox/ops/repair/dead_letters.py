@@ -155,7 +155,7 @@ class DeadLetters:
 
         filters = {"event_type": event_type, "destination": destination, "key": key, "error": error}
         _check_strings(**{name: value for name, value in filters.items() if value is not None})
-        criteria = FailureFilter(event_type, destination, error, key, state="DEAD")
+        criteria = FailureFilter(event_type=event_type, destination=destination, error=error, key=key, state="DEAD")
         with self._open_failures(consumer) as failures:
             return _to_dead_letters(failures.read_page(criteria, limit, offset))
 
@@ -225,6 +225,7 @@ class DeadLetters:
         _check_strings(by=by, reason=reason)
         if not rate >= 0:
             raise ConfigError(f"rate cannot be {rate}.", fix="Pass a positive number, or 0 for no limit.")
+
         with self._open_failures(None) as failures:
             plan = _make_plan(failures, "replay", letters)
             if plan.old_events and not allow_old:
@@ -258,6 +259,7 @@ def _make_plan(failures: Failures, action: Action, letters: DeadLetter | Iterabl
     selected = [*letters] if isinstance(letters, Iterable) else [letters]
     for letter in selected:
         _check_dead_letter(letter)
+
     unchanged = set(selected)
     event_ids = [letter.event_id for letter in selected]
     return make_plan(
@@ -309,6 +311,7 @@ def _to_details(details: FailureDetails, destination_no: int) -> DeadLetterDetai
 def _read_headers(message: Message | ParkedMessage) -> dict[str, str]:
     if isinstance(message, ParkedMessage):
         return dict(json.loads(message.headers))
+
     try:
         return dict(to_headers(message))
     except (ValueError, AttributeError):

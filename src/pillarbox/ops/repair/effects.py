@@ -84,5 +84,4 @@ def resolve(connection: Connection, effect_id: str, decision: Decision, *, start
     )
     if not changed:
         raise EffectNotFoundError(f"The effect {effect_id} was resolved in the meantime.", fix="Check its state again.")
-
     return effect

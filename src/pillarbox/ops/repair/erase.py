@@ -93,26 +93,33 @@ class Erasure:
             UnsentEventsError: The aggregate has unsent events that may not or cannot be canceled (PB-159).
         """
         criteria = EventFilter(aggregate_type=self.aggregate_type, aggregate_id=self.aggregate_id)
+
+        def read_window(connection: Connection, window: range) -> list[DeliveryState]:
+            return read_deliveries(connection, events.search_window(connection, criteria, window, len(window)))
+
         row_ids = transactions.read(partial(events.row_ids_between, since=None))
-        windows = events.scan_oldest_first(
-            transactions,
-            row_ids,
-            lambda conn, window: read_deliveries(conn, events.search_window(conn, criteria, window, len(window))),
-        )
-        deliveries = [delivery for _, found in windows for delivery in found if self._is_exact_match(delivery.event)]
-        if unsent := sorted({delivery.event for delivery in deliveries if delivery.state not in _FINAL_STATES}):
+        deliveries = []
+        for _, found in events.scan_oldest_first(transactions, row_ids, read_window):
+            deliveries += [delivery for delivery in found if self._is_exact_match(delivery.event)]
+
+        unsent = sorted({delivery.event for delivery in deliveries if delivery.state not in _FINAL_STATES})
+        if unsent:
             transactions.read(partial(self._read_unsent, batch=unsent))
 
         archive = outbox_archive.c
         is_match = (archive.aggregate_type == self.aggregate_type) & (archive.aggregate_id == self.aggregate_id)
         rows = _scan(transactions, outbox_archive, "destination", "aggregate_type", "aggregate_id", where=is_match)
-        archived = [*filter(self._is_exact_match, rows)]
+        archived = [row for row in rows if self._is_exact_match(row)]
+
+        destinations = {
+            delivery.destination.name for delivery in deliveries if delivery.state not in ("SCHEDULED", "CANCELED")
+        }
+        destinations |= {row.destination for row in archived}
         return AggregateEvents(
-            sorted({delivery.event for delivery in deliveries}),
-            [row.event_id for row in archived],
-            Counter(delivery.state for delivery in deliveries if delivery.state not in _FINAL_STATES),
-            {delivery.destination.name for delivery in deliveries if delivery.state not in ("SCHEDULED", "CANCELED")}
-            | {row.destination for row in archived},
+            events=sorted({delivery.event for delivery in deliveries}),
+            archived_ids=[row.event_id for row in archived],
+            unsent=Counter(delivery.state for delivery in deliveries if delivery.state not in _FINAL_STATES),
+            destinations=destinations,
         )
 
     def erase_outbox(self, transactions: Transactions, found: AggregateEvents) -> None:
@@ -152,10 +159,10 @@ class Erasure:
             transactions.write(partial(_record_erasure, event_ids=batch))
 
         ids_by_consumer = defaultdict(list)
-        count = 0
         for consumer, event_id in self.find_parked(transactions, event_ids):
             ids_by_consumer[consumer].append(event_id)
 
+        count = 0
         erase = partial(operator_actions.act, action="erase", by=operator_actions.Operator(self.by, self.reason))
         for consumer, parked_ids in ids_by_consumer.items():
             for batch in chunked(parked_ids, _BATCH_SIZE):
@@ -172,13 +179,18 @@ class Erasure:
         """Erase the stored results and errors of these events' effects, and return the number of effects."""
         rows = _scan(transactions, inbox_effect, "event_id") if event_ids else ()
         effect_ids = [row.effect_id for row in rows if row.event_id in event_ids]
+
         action = self._new_action()
-        for batch in () if dry_run else chunked(effect_ids, _BATCH_SIZE):
-            transactions.write(partial(_erase_effects, effect_ids=batch, action=action))
+        if not dry_run:
+            for batch in chunked(effect_ids, _BATCH_SIZE):
+                transactions.write(partial(_erase_effects, effect_ids=batch, action=action))
         return len(effect_ids)
 
     def _is_exact_match(self, event: Any) -> bool:
-        """MySQL and MariaDB ignore trailing spaces in a comparison, so a query can also return other aggregates."""
+        """Return True if the event belongs to this aggregate.
+
+        MySQL and MariaDB ignore trailing spaces in a comparison, so a query can also return other aggregates.
+        """
         return bool(event.aggregate_type == self.aggregate_type and event.aggregate_id == self.aggregate_id)
 
     def _new_action(self) -> Action:
@@ -210,11 +222,12 @@ class Erasure:
 
         replace_errors(connection, row_ids, ERASED)
         connection.execute(update(outbox_event).where(in_list(outbox_event.c.id, row_ids)).values(_EMPTY_EVENT))
+
         # The events are locked now, so `requeue` cannot queue them any more. It may have done so just before.
-        if unsent := self._read_unsent(connection, batch):
+        unsent = self._read_unsent(connection, batch)
+        if unsent:
             if any(delivery.state != "ORPHAN" for delivery in unsent):
                 raise UnsentEventsError("An event was queued again during the erasure.", fix="Repeat the command.")
-
             repair_sql.insert_parked(connection, unsent, read_partition_count(connection), state="DISCARDED")
 
         connection.execute(update(outbox_attempt).where(in_list(outbox_attempt.c.id, row_ids)).values(error=ERASED))
@@ -235,15 +248,24 @@ def _scan(
 
     `key` names the text column that `index` begins with, and defaults to the primary key.
     """
-    (column,) = [table.c[key]] if key else table.primary_key
+    if key:
+        column = table.c[key]
+    else:
+        (column,) = table.primary_key
 
     def read_page(connection: Connection, after: str) -> tuple[Sequence[Any], str | None]:
         query = with_index(select(column, *table.c[columns]), table, index).where(column > after).order_by(column)
         last = connection.scalar(query.offset(_SCAN_SIZE - 1).limit(1))
-        query = query if last is None else query.where(column <= last)
-        return connection.execute(query if where is None else query.where(where)).all(), last
+        if last is not None:
+            query = query.where(column <= last)
+        if where is not None:
+            query = query.where(where)
+        return connection.execute(query).all(), last
 
-    after = "" if transactions.read(lambda connection: has_table(connection, table.name)) else None
+    if not transactions.read(lambda connection: has_table(connection, table.name)):
+        return
+
+    after: str | None = ""
     while after is not None:
         rows, after = transactions.read(partial(read_page, after=after))
         yield from rows
@@ -265,11 +287,17 @@ def _erase_audit_texts(connection: Connection, table: Table, event_ids: Collecti
     entry = table.c
     query = select(*entry["action_id", "event_id", "outcome", "reason", "detail"])
     is_candidate = entry.event_id.is_not(None) | (entry.outcome == "failed_again")
+
     for row in connection.execute(query.where(is_candidate)).all():
-        erased = ["detail"] if row.outcome == "failed_again" else []
         if row.event_id in event_ids:
             erased = ["detail", "reason"]
-        if changes := {name: ERASED for name in erased if getattr(row, name)}:
+        elif row.outcome == "failed_again":
+            erased = ["detail"]
+        else:
+            continue
+
+        changes = {name: ERASED for name in erased if getattr(row, name)}
+        if changes:
             connection.execute(update(table).where(entry.action_id == row.action_id).values(changes))
 
 
@@ -299,6 +327,7 @@ def _erase_effects(connection: Connection, effect_ids: Sequence[str], action: Ac
     answer = replace(effect.answer, "null")  # An answer is JSON.
     statement = update(inbox_effect).where(effect.effect_id.in_(effect_ids))
     connection.execute(statement.values(answer=answer, refusal=replace(effect.refusal), error=replace(effect.error)))
+
     statement = update(inbox_audit).where(resolution.effect_id.in_(effect_ids))
     connection.execute(statement.values(reason=ERASED, error=replace(resolution.error)))
     action.record_in_inbox(connection, len(effect_ids))

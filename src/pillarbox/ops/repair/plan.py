@@ -69,7 +69,8 @@ class Plan:
 
     @property
     def last_failed_at(self) -> datetime | None:
-        return max(filter(None, (snapshot.last_failed_at for _, snapshot in self.snapshots)), default=None)
+        times = (snapshot.last_failed_at for _, snapshot in self.snapshots if snapshot.last_failed_at)
+        return max(times, default=None)
 
     def apply(
         self,
@@ -90,7 +91,10 @@ class Plan:
         changed = 0
         remaining = self.snapshots
         if canary_timeout is not None and self.action == "replay":
-            for owner, snapshot in (pair for pair in self.snapshots if pair[1]):
+            for owner, snapshot in self.snapshots:
+                if not snapshot:
+                    continue
+
                 count, canary = actions.replay_first(owner.transactions, snapshot, canary_timeout, by=by, reason=reason)
                 changed += count
                 if canary:
@@ -116,6 +120,7 @@ class Plan:
         if self.action == "replay":
             orphans = requeue.find_orphans_by_id(outbox, self.orphans)
             return requeue.requeue(outbox, orphans, by=by, reason=reason).requeued
+
         count = 0
         for batch in chunked(self.orphans, actions.BATCH_SIZE):
             count += outbox.write(partial(repair_sql.discard, names=batch, by=by, reason=reason))
@@ -146,7 +151,8 @@ def make_plan(
     if not isinstance(selection, FailureFilter):
         selection = _classify_ids(failures, plan, [*dict.fromkeys(selection)])
     if only is not None:
-        plan.orphans, plan.waiting = [], []
+        plan.orphans = []
+        plan.waiting = []
     if action == "release":  # It applies only to dead letters.
         dead_by = dead_by or _ANY_TIME
 
@@ -197,10 +203,14 @@ def _read_states(connection: Connection, event_ids: Sequence[str], consumer: str
 
     given = {relay_failures.normalize_name(event_id): event_id for event_id in event_ids}
     failed = relay_failures.iter_failed_rows(connection, event_ids)
-    states = [(row.name, row.state if row.event_id else _EVENT_DELETED) for row in failed]
+    states = []
+    for row in failed:
+        state = row.state if row.event_id else _EVENT_DELETED
+        states.append((row.name, state))
+
     others = get_by_event_ids(connection, sorted(given.keys() - dict(states)))
     # A retry that is not among the failures was replayed or requeued, and only waits for a relay.
-    states += [
-        (row.event.event_id, row.state.replace("RETRY", "PENDING")) for row in read_deliveries(connection, others)
-    ]
+    for delivery in read_deliveries(connection, others):
+        states.append((delivery.event.event_id, delivery.state.replace("RETRY", "PENDING")))
+
     return [(given[name], state) for name, state in states if name in given]

@@ -53,10 +53,12 @@ def preview(database: Transactions, keep: RetentionPeriods, *, batch: int) -> Pr
     prunable = {"SENT": _sum_pages(database, partial(_count_sent_page, scope=scope))}
     for state in scope.expiring_states:
         prunable[state] = _sum_pages(database, partial(_count_dead_page, state=state, scope=scope))
+
     counts = database.read(count_deliveries).counts
     ages = database.read(_read_oldest_ages)
     states = {state: StateCount(count, ages.get(state), prunable.get(state, 0)) for state, count in counts.items()}
-    return Preview(states, sum(prunable.values()), sum(-(-count // batch) for count in prunable.values()))
+    batches = sum(-(-count // batch) for count in prunable.values())  # The division rounds up.
+    return Preview(states, events=sum(prunable.values()), batches=batches)
 
 
 def _sum_pages(database: Transactions, count_page: Callable[..., tuple[int, int | None]]) -> int:
@@ -72,14 +74,20 @@ def _sum_pages(database: Transactions, count_page: Callable[..., tuple[int, int 
 def _count_sent_page(connection: Connection, after: int, scope: PruneScope) -> tuple[int, int | None]:
     page = scan_receipts(connection, after, scope, _PAGE_SIZE)
     events = find_prunable_sent(connection, page, scope, lock=False).events
-    return len(events), page[-1].id if len(page) == _PAGE_SIZE else None
+    if len(page) != _PAGE_SIZE:
+        return len(events), None
+    return len(events), page[-1].id
 
 
 def _count_dead_page(connection: Connection, after: int, state: str, scope: PruneScope) -> tuple[int, int | None]:
     page = scan_dead_letters(connection, state, after, scope, _PAGE_SIZE)
     ids = sorted({row_id for row_id, is_expired in page if is_expired})
     events = find_prunable_dead(connection, ids, scope, lock=False).events
-    return len(events), page[-1][0] if len(page) == _PAGE_SIZE else None
+    if len(page) != _PAGE_SIZE:
+        return len(events), None
+
+    last_id, _ = page[-1]
+    return len(events), last_id
 
 
 def _read_oldest_ages(connection: Connection) -> dict[str, float]:

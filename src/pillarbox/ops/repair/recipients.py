@@ -68,18 +68,23 @@ def list_recipients(
     """
     gaps: list[Gap] = []
     readers = _find_readers(systems, resolve_broker, find_batches(), listed_names, gaps)
-    recipients = {name: Recipient(name, unrecorded=0 if reader.inboxes else None) for name, reader in readers.items()}
+    recipients = {}
+    for name, reader in readers.items():
+        unrecorded = 0 if reader.inboxes else None
+        recipients[name] = Recipient(name, unrecorded=unrecorded)
+
     for batch in find_batches():
         for deliveries in chunked(batch, _BATCH_SIZE):
             for name, reader in readers.items():
                 _count(recipients[name], reader, deliveries, gaps)
 
     def is_known_recipient(recipient: Recipient) -> bool:
-        """Code that uses only `Inbox` or `@once` reports no sources, but its inbox can show that it gets the events."""
+        # Code that uses only `Inbox` or `@once` reports no sources, but its inbox can show that it gets the events.
         has_records = recipient.unrecorded is not None and recipient.unrecorded < recipient.events
         return bool(readers[recipient.name].destinations) or recipient.name in listed_names or has_records
 
-    return [each for _, each in sorted(recipients.items()) if each.events and is_known_recipient(each)], gaps
+    by_name = [recipients[name] for name in sorted(recipients)]
+    return [recipient for recipient in by_name if recipient.events and is_known_recipient(recipient)], gaps
 
 
 def _find_readers(
@@ -118,7 +123,10 @@ def _find_readers(
 def _may_receive(consumer: ConsumerFacts, destination: str) -> bool:
     if consumer.subscription and consumer.subscription.destinations:
         return destination in consumer.subscription.destinations
-    adapter = find_adapter(consumer.heartbeats[0].report.broker) if consumer.heartbeats else None
+    if not consumer.heartbeats:
+        return True
+
+    adapter = find_adapter(consumer.heartbeats[0].report.broker)
     return adapter is None or adapter.may_route(destination, consumer.source)
 
 
@@ -137,7 +145,10 @@ def _count(recipient: Recipient, reader: _Reader, deliveries: Sequence[DeliveryS
     recipient.unrecorded = None
     with record_failure(f"the inbox of {recipient.name}", gaps):
         find = partial(inbox.find_received, consumer=recipient.name, event_ids=[*types_by_id])
-        received = {event_id for database in reader.inboxes for event_id in database.transactions.read(find)}
+        received: set[str] = set()
+        for database in reader.inboxes:
+            received.update(database.transactions.read(find))
+
         types = [event_type for event_id, event_type in types_by_id.items() if event_id not in received]
         recipient.unrecorded = previous + len(types)
         if reader.event_types:

@@ -69,8 +69,12 @@ def find_orphans_by_id(transactions: Transactions, event_ids: Iterable[str]) -> 
 
 def count_old(transactions: Transactions, batches: Batches) -> int:
     """Apply `count_old_events` to the result of `find_orphans` or `find_listed`."""
-    row_ids = ([delivery.event.id for delivery in batch] for batch in batches if batch)
-    return sum(transactions.read(partial(count_old_events, row_ids=ids)) for ids in row_ids)
+    count = 0
+    for batch in batches:
+        if batch:
+            row_ids = [delivery.event.id for delivery in batch]
+            count += transactions.read(partial(count_old_events, row_ids=row_ids))
+    return count
 
 
 def requeue(
@@ -85,14 +89,16 @@ def requeue(
         DatabaseUnavailableError: The database is unavailable (PB-004).
     """
     check_operator_name(by)
+
     matched = 0
     requeued = 0
     examples = tuple[DeliveryState, ...]()
-    for chunk in (chunk for batch in batches for chunk in chunked(batch, _BATCH_SIZE)):
-        matched = matched + len(chunk)
-        examples = (*examples, *chunk)[:_MAX_EXAMPLES]
-        if not dry_run:
-            requeued += transactions.write(partial(requeue_deliveries, deliveries=chunk, by=by, reason=reason))
+    for batch in batches:
+        for chunk in chunked(batch, _BATCH_SIZE):
+            matched += len(chunk)
+            examples = (*examples, *chunk)[:_MAX_EXAMPLES]
+            if not dry_run:
+                requeued += transactions.write(partial(requeue_deliveries, deliveries=chunk, by=by, reason=reason))
 
     return RequeueResult(matched, requeued, examples)
 
@@ -100,9 +106,12 @@ def requeue(
 def _read_requeueable_deliveries(connection: Connection, discrepancies: Sequence[Discrepancy]) -> list[DeliveryState]:
     receipts = {(listed.event_id, listed.destination_no, listed.sent_at) for listed in discrepancies}
     rows = events.get_by_event_ids(connection, [*{listed.event_id for listed in discrepancies}])
-    return [
-        delivery
-        for delivery in read_deliveries(connection, sorted(row for row in rows if not row.is_erased))
-        if delivery.state == "ORPHAN"
-        or (delivery.state == "SENT" and (delivery.event.event_id, delivery.destination_no, delivery.at) in receipts)
-    ]
+    not_erased = sorted(row for row in rows if not row.is_erased)
+
+    requeueable = []
+    for delivery in read_deliveries(connection, not_erased):
+        receipt = (delivery.event.event_id, delivery.destination_no, delivery.at)
+        has_listed_receipt = delivery.state == "SENT" and receipt in receipts
+        if delivery.state == "ORPHAN" or has_listed_receipt:
+            requeueable.append(delivery)
+    return requeueable

@@ -23,5 +23,4 @@ def cancel(connection: Connection, event_id: str, *, by: str, reason: str) -> Ca
     ]
     if result and rows:
         write_audit_records(connection, rows, "cancel", by, reason)
-
     return result

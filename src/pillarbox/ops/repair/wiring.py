@@ -54,13 +54,18 @@ def open_failures(databases: FailureDatabases, consumer: str | None = None) -> I
     with ExitStack() as stack:
         main = stack.enter_context(open_installation(databases.config))
         inboxes = [stack.enter_context(open_tables(Config(database=inbox), "inbox")) for inbox in databases.inboxes]
-        owners = [
-            Owner(inbox, name)
-            for inbox in ([main, *inboxes] if databases.with_inbox else inboxes)
-            for name in inbox.read(partial(list_consumers, optional=True)) or ()
-        ]
+        if databases.with_inbox:
+            inboxes.insert(0, main)
+
+        owners = []
+        for inbox in inboxes:
+            names = inbox.read(partial(list_consumers, optional=True)) or ()
+            owners += [Owner(inbox, name) for name in names]
+
         if consumer is None:
-            yield Failures(owners if main.read(is_inbox_only) else [Owner(main), *owners])
+            if not main.read(is_inbox_only):
+                owners.insert(0, Owner(main))
+            yield Failures(owners)
         elif selected := [owner for owner in owners if owner.consumer == consumer]:
             yield Failures(selected)
         else:
