@@ -76,6 +76,7 @@ class _DatabaseProbe:
 
     def run(self) -> None:
         while not self.stopped.is_set():
+            # The count and the problems are assigned together, because `health` reads both in another thread.
             try:
                 self._effects_in_doubt, self._problems = self._pool.run_periodic(self._count_effects_in_doubt), ()
             except DatabaseBusyError:

@@ -231,6 +231,7 @@ class ConsumerCollector:
         self.name = name
         self.health = health
         self._counters = counters
+
         help_text = "Duration of a transaction, including the inbox records, the handlers and the commit"
         self._durations = Histogram(_HANDLER_SECONDS, help_text, ["consumer"], buckets=_HANDLER_BUCKETS, registry=None)
         self.observe_duration = self._durations.labels(name).observe
@@ -242,6 +243,7 @@ class ConsumerCollector:
                 if name in values:
                     samples = [([self.name], values[name])]
                     yield _metric(f"pillarbox_consumer_{name}{suffix}", help_text, ["consumer"], samples)
+
         yield from self._durations.collect()
         yield _build_info()
 
@@ -264,8 +266,10 @@ class MergedCollector:
 
 def _relay_metrics(snapshots: Sequence[RelaySnapshot]) -> Iterator[Metric]:
     for field, (name, help_text) in RELAY_COUNTERS.items():
-        if totals := [([relay.outbox], relay.counters[field]) for relay in snapshots if field in relay.counters]:
+        totals = [([relay.outbox], relay.counters[field]) for relay in snapshots if field in relay.counters]
+        if totals:
             yield _metric(f"pillarbox_relay_{name}_total", help_text, ["outbox"], totals)
+
     gauges = {relay.outbox: _health_values(relay.health) for relay in snapshots}
     for name, help_text in RELAY_GAUGES.items():
         samples = [([outbox], values[name]) for outbox, values in gauges.items() if name in values]
@@ -282,11 +286,11 @@ def _outbox_metrics(readings: Mapping[str, BacklogReading]) -> Iterator[Metric]:
     gauges = {outbox: _outbox_values(reading) for outbox, reading in readings.items()}
     for name, help_text in OUTBOX_GAUGES.items():
         labels = ["outbox", SECOND_LABELS[name]] if name in SECOND_LABELS else ["outbox"]
-        samples = [
-            ([outbox, second_label] if name in SECOND_LABELS else [outbox], value)
-            for outbox, values in gauges.items()
-            for second_label, value in values.get(name, {}).items()
-        ]
+        samples = []
+        for outbox, values in gauges.items():
+            for second_label, value in values.get(name, {}).items():
+                label_values = [outbox, second_label] if name in SECOND_LABELS else [outbox]
+                samples.append((label_values, value))
         yield _metric(f"pillarbox_outbox_{name}", help_text, labels, samples)
 
     errors = [([outbox], reading.errors) for outbox, reading in readings.items()]
@@ -294,23 +298,29 @@ def _outbox_metrics(readings: Mapping[str, BacklogReading]) -> Iterator[Metric]:
 
 
 def _subscription_metrics(readings: Mapping[str, BacklogReading]) -> Iterator[Metric]:
-    gauges = {
-        (outbox, consumer.name, consumer.source): {
-            "instances": consumer.instances,
-            "lag_events": consumer.waiting,
-            "lag_seconds": consumer.lag,
-            "ready_events": 0 if consumer.name in reading.backlog.paused else consumer.ready,
-            "retrying_events": consumer.counts.retrying,
-            "held_events": consumer.counts.held,
-            "dead_letters": consumer.counts.dead_letters,
-            "handling_seconds": consumer.handling_seconds,
-        }
-        for outbox, reading in readings.items()
-        if reading.backlog
-        for consumer in reading.backlog.consumers
-    }
+    gauges = {}
+    for outbox, reading in readings.items():
+        if not reading.backlog:
+            continue
+
+        for consumer in reading.backlog.consumers:
+            gauges[outbox, consumer.name, consumer.source] = {
+                "instances": consumer.instances,
+                "lag_events": consumer.waiting,
+                "lag_seconds": consumer.lag,
+                "ready_events": 0 if consumer.name in reading.backlog.paused else consumer.ready,
+                "retrying_events": consumer.counts.retrying,
+                "held_events": consumer.counts.held,
+                "dead_letters": consumer.counts.dead_letters,
+                "handling_seconds": consumer.handling_seconds,
+            }
+
     for name, help_text in SUBSCRIPTION_GAUGES.items():
-        samples = [(labels, value) for labels, values in gauges.items() if (value := values[name]) is not None]
+        samples = []
+        for labels, values in gauges.items():
+            value = values[name]
+            if value is not None:
+                samples.append((labels, value))
         yield _metric(f"pillarbox_subscription_{name}", help_text, ["outbox", "consumer", "source"], samples)
 
 
@@ -326,7 +336,9 @@ def _outbox_values(reading: BacklogReading) -> Mapping[str, Mapping[str, float]]
     # The most severe findings come first. Iterate in reverse, so that each cause keeps its highest severity.
     severities = {finding.cause: _SEVERITY_VALUES[finding.severity] for finding in reversed(reading.findings)}
     gauges: dict[str, Mapping[str, float]] = {"finding": severities, "finding_events": affected_events}
-    if (backlog := reading.backlog) is None:
+
+    backlog = reading.backlog
+    if backlog is None:
         return gauges
 
     gauges |= {"refresh_age_seconds": {"": reading.age}, "refresh_duration_seconds": {"": reading.duration}}
@@ -363,7 +375,8 @@ def _metric(name: str, help_text: str, labels: Sequence[str], samples: _Samples)
     """Build a counter if the name ends in `_total`, and otherwise a gauge."""
     from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
-    family = (CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily)(name, help_text, labels=labels)
+    family_class = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+    family = family_class(name, help_text, labels=labels)
     for label_values, value in samples:
         family.add_metric(label_values, value)
     return family

@@ -60,7 +60,10 @@ class ListenAddress(NamedTuple):
         is_valid_port = port.isascii() and port.isdecimal() and int(port) <= 65_535
         if not colon or not is_valid_port or (":" in host and not is_bracketed):
             raise ConfigError(f"{text!r} is not a valid listen address.", fix="Use host:port, such as 127.0.0.1:9464.")
-        return cls(host[1:-1] if is_bracketed else host, int(port))
+
+        if is_bracketed:
+            host = host[1:-1]
+        return cls(host, int(port))
 
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
@@ -82,7 +85,8 @@ def monitoring_routes(monitor: RelayMonitor, consumers: Sequence[ConsumerCollect
         if states:
             details["consumers"] = states
 
-        return _probe_response(all(part[field] for part in (*relays, *states)), relays=relays, **details)
+        all_pass = all(part[field] for part in (*relays, *states))
+        return _probe_response(all_pass, relays=relays, **details)
 
     return {
         "/health": lambda _accept: probe("live"),
@@ -99,16 +103,19 @@ def _list_findings(monitor: RelayMonitor) -> list[dict[str, Any]]:
     # "moved_seconds_ago" is the time since the relay's last loop iteration. It is None before the first one.
     if any(relay.health.details.get("moved_seconds_ago") is None for relay in monitor.snapshots()):
         return []  # A relay is still starting, so a query would wrongly report that no relay is running.
-    return [
-        {"outbox": outbox, **{name: getattr(finding, name) for name in ("cause", "severity", "title", "since")}}
-        for outbox, reading in monitor.backlogs(wait=False).items()
-        for finding in reading.findings
-    ]
+
+    findings = []
+    for outbox, reading in monitor.backlogs(wait=False).items():
+        for finding in reading.findings:
+            fields = {name: getattr(finding, name) for name in ("cause", "severity", "title", "since")}
+            findings.append({"outbox": outbox, **fields})
+    return findings
 
 
 def _probe_response(ok: bool, **details: object) -> Response:
     body = json.dumps({"ok": ok, **details}, default=str) + "\n"
-    return Response(200 if ok else 503, "application/json; charset=utf-8", body.encode())
+    status = 200 if ok else 503
+    return Response(status, "application/json; charset=utf-8", body.encode())
 
 
 def _metrics_handler(render: Renderer) -> Callable[[str], Response]:
@@ -143,8 +150,9 @@ def serve(address: ListenAddress, routes: Routes) -> Iterator[ListenAddress]:
 
 
 class _Server(HTTPServer):
-    """At the limit of connections, a new one replaces the oldest whose request has not arrived.
+    """An HTTP server that limits its connections.
 
+    At the limit, a new connection replaces the oldest whose request has not arrived.
     Clients that connect and send nothing, or send slowly, therefore cannot delay a probe.
     """
 
@@ -153,6 +161,7 @@ class _Server(HTTPServer):
     def __init__(self, address: ListenAddress, routes: Routes) -> None:
         if ":" in address.host:
             self.address_family = socket.AF_INET6
+
         self.routes = routes
         self.awaiting_request: dict[socket.socket, None] = {}  # in the order of arrival
         self._free_connections = threading.Semaphore(MAX_CONNECTIONS)
@@ -168,6 +177,7 @@ class _Server(HTTPServer):
             if not self._free_connections.acquire(timeout=REQUEST_TIMEOUT):
                 self.shutdown_request(request)
                 return
+
         self.awaiting_request[request] = None
         create_thread(target=self._serve, args=(request, client_address), name="pillarbox-http", daemon=True).start()
 
@@ -205,7 +215,8 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         self.server.awaiting_request.pop(self.request, None)
-        if handler := self.server.routes.get(self.path.partition("?")[0]):
+        handler = self.server.routes.get(self.path.partition("?")[0])
+        if handler:
             response = handler(self.headers.get("Accept") or "")
         else:
             message = f"Not found. Available paths: {', '.join(self.server.routes)}.\n"
