@@ -34,6 +34,7 @@ def main(
     prepare_streams()
     program = PROGRAM.set(name or "pillarbox")
     options = OPTIONS.set(())
+
     try:
         from typer.main import get_command
 
@@ -43,7 +44,8 @@ def main(
             command_name = next(iter(arguments), None)
             with restore_logging():
                 # Calling the Typer object itself would replace the application's sys.excepthook.
-                get_command(make_app(command_name))(arguments, prog_name=name, obj=application)
+                root_command = get_command(make_app(command_name))
+                root_command(arguments, prog_name=name, obj=application)
         finally:
             sys.stdout.flush()  # Flush here, where a write error can still be reported.
     except BrokenPipeError:  # The reader closed the pipe, as `| head` does.

@@ -58,9 +58,10 @@ _EXIT_CODE_BY_ERROR: Final[dict[type[errors.PillarboxError], ExitCode]] = {
 
 
 def exit_code(error: errors.PillarboxError) -> ExitCode:
-    return next(
-        (code for error_class, code in _EXIT_CODE_BY_ERROR.items() if isinstance(error, error_class)), ExitCode.FAILED
-    )
+    for error_class, code in _EXIT_CODE_BY_ERROR.items():
+        if isinstance(error, error_class):
+            return code
+    return ExitCode.FAILED
 
 
 def error_to_json(error: errors.PillarboxError) -> dict[str, str]:
@@ -69,7 +70,9 @@ def error_to_json(error: errors.PillarboxError) -> dict[str, str]:
 
 def render_error(error: errors.PillarboxError, *, stderr: bool = False) -> list[str]:
     lines = wrap(f"[{error.code}] {error.message}", "error ", stderr=stderr)
-    return lines + wrap(adapt_commands(error.fix), "  fix: ", stderr=stderr) if error.fix else lines
+    if error.fix:
+        lines += wrap(adapt_commands(error.fix), "  fix: ", stderr=stderr)
+    return lines
 
 
 def report_error(error: errors.PillarboxError, *, as_json: bool) -> ExitCode:

@@ -34,7 +34,8 @@ def configure_logging(settings: LogConfig) -> None:
         _package_log.setLevel(settings.level.upper())
 
     others = [handler for handler in logging.root.handlers if not isinstance(handler, _StderrHandler)]
-    if others == logging.root.handlers:
+    needs_handler = others == logging.root.handlers
+    if needs_handler:
         handler = _StderrHandler(sys.stderr)
         handler.name = COMMAND_HANDLER_NAME
         handler.setFormatter(JsonFormatter() if settings.json_lines else TextFormatter())
@@ -87,7 +88,10 @@ def _is_printed_below_root(record: logging.LogRecord) -> bool:
 
 
 def _is_unrequested_pika_record(record: logging.LogRecord) -> bool:
-    """pika logs several tracebacks for each error that Pillarbox reports. Setting its logger's level shows them."""
+    """Return True for a record from pika, unless the application has set the level of pika's logger.
+
+    pika logs several tracebacks for each error that Pillarbox reports.
+    """
     return record.name.startswith("pika.") and logging.getLogger("pika").level == logging.NOTSET
 
 

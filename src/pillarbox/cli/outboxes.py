@@ -24,8 +24,14 @@ T = TypeVar("T")
 
 # An outbox that could not be used at all is worse than an outbox with a negative result.
 _CODES_WORST_FIRST: Final = (
-    *(ExitCode.CONFIG, ExitCode.REFUSED, ExitCode.TABLES, ExitCode.UNAVAILABLE),
-    *(ExitCode.USAGE, ExitCode.FAILED, ExitCode.WARNED, ExitCode.OK),
+    ExitCode.CONFIG,
+    ExitCode.REFUSED,
+    ExitCode.TABLES,
+    ExitCode.UNAVAILABLE,
+    ExitCode.USAGE,
+    ExitCode.FAILED,
+    ExitCode.WARNED,
+    ExitCode.OK,
 )
 
 
@@ -36,10 +42,11 @@ def select_failures(context: CommandContext, consumer: str | None) -> dict[str, 
     from pillarbox.support.config.models import DEFAULT_OUTBOX
 
     outboxes = context.settings_by_outbox()
-    inboxes = [*(context.values["inbox"] or ())]
-    if context.application and (context.database, context.outbox) == (None, None):
-        defined = context.application.consumers()
-        inboxes += [defined[name]._runtime.database_for_probe() for name in defined if consumer in (None, name)]
+    inboxes = list(context.values["inbox"] or ())
+    if context.application and context.database is None and context.outbox is None:
+        for name, defined in context.application.consumers().items():
+            if consumer in (None, name):
+                inboxes.append(defined._runtime.database_for_probe())
 
     if consumer is not None and inboxes:  # The outbox is not needed, and may be unavailable.
         outboxes = {DEFAULT_OUTBOX: Config(database=inboxes[0])}
@@ -90,20 +97,32 @@ def confirm_once(
 ) -> None:
     """Show how many items would change in each outbox and which outboxes are left out, and then call `confirm`."""
     if len(counts) > 1 and not context.json:
-        lines = [
-            f"{name}: left out: {count}" if isinstance(count, PillarboxError) else f"{name}: {count:,}"
-            for name, count in counts.items()
-            if count
-        ]
+        lines = []
+        for name, count in counts.items():
+            if isinstance(count, PillarboxError):
+                lines.append(f"{name}: left out: {count}")
+            elif count:
+                lines.append(f"{name}: {count:,}")
         print_lines(lines, stderr=True)
+
     confirm(context, question, usage_error)
 
 
 def apply_plans(plans: Mapping[str, P | PillarboxError], apply: Callable[[P], Result]) -> Result:
     """Finish a command that has two steps: call `apply` with each result of `map_outboxes`, and combine the results."""
     ready = without_errors(plans)
-    results = {name: apply(plan) for name, plan in ready.items()} if len(plans) == 1 else map_concurrently(apply, ready)
-    return combine({name: plan if isinstance(plan, PillarboxError) else results[name] for name, plan in plans.items()})
+    results: Mapping[str, Result | PillarboxError]
+    is_single_outbox = len(plans) == 1
+    if is_single_outbox:
+        # The error of a single outbox is raised, not collected.
+        results = {name: apply(plan) for name, plan in ready.items()}
+    else:
+        results = map_concurrently(apply, ready)
+
+    outcomes: dict[str, Result | PillarboxError] = {}
+    for name, plan in plans.items():
+        outcomes[name] = plan if isinstance(plan, PillarboxError) else results[name]
+    return combine(outcomes)
 
 
 def combine(outcomes: Mapping[str, Result | PillarboxError]) -> Result:
@@ -113,19 +132,32 @@ def combine(outcomes: Mapping[str, Result | PillarboxError]) -> Result:
     """
     results = {name: _to_result(outcome) for name, outcome in outcomes.items()}
     if len(results) == 1:
-        return results.popitem()[1]
+        (only_result,) = results.values()
+        return only_result
+
     if not all(result.empty for result in results.values()):
         results |= {name: result._replace(code=ExitCode.OK) for name, result in results.items() if result.empty}
 
-    results = dict(sorted(results.items(), key=lambda item: (_CODES_WORST_FIRST.index(item[1].code), item[1].empty)))
-    entries = [
-        {"outbox": name, "exit_code": result.code, "result": None, "error": None}
-        | {"error" if isinstance(outcomes[name], PillarboxError) else "result": result.data}
-        for name, result in results.items()
-    ]
-    notes = [line for result in results.values() for line in _as_list(result.note) if line]
+    def rank(item: tuple[str, Result]) -> tuple[int, bool]:
+        _name, result = item
+        return _CODES_WORST_FIRST.index(result.code), result.empty
+
+    results = dict(sorted(results.items(), key=rank))
+
+    entries = []
+    notes: list[str] = []
+    for name, result in results.items():
+        entry: dict[str, object] = {"outbox": name, "exit_code": result.code, "result": None, "error": None}
+        if isinstance(outcomes[name], PillarboxError):
+            entry["error"] = result.data
+        else:
+            entry["result"] = result.data
+        entries.append(entry)
+        notes += [line for line in _as_list(result.note) if line]
+
     worst = next(iter(results.values()))
-    return Result({"outboxes": entries}, lambda: _render_sections(results), worst.code, [*dict.fromkeys(notes)])
+    unique_notes = list(dict.fromkeys(notes))
+    return Result({"outboxes": entries}, lambda: _render_sections(results), worst.code, unique_notes)
 
 
 def _to_result(outcome: Result | PillarboxError) -> Result:
@@ -138,8 +170,16 @@ def _render_sections(results: Mapping[str, Result]) -> list[object]:
     """Render one section for each outbox. Outboxes with identical text share a section."""
     sections: dict[tuple[object, ...], list[str]] = {}
     for name, result in results.items():
-        sections.setdefault(tuple(_as_list(result.render_text())), []).append(name)
-    return [part for output, names in sections.items() for part in ("", f"== {', '.join(names)} ==", *output)][1:]
+        output = tuple(_as_list(result.render_text()))
+        sections.setdefault(output, []).append(name)
+
+    parts: list[object] = []
+    for output, names in sections.items():
+        if parts:
+            parts.append("")
+        parts += [f"== {', '.join(names)} ==", *output]
+
+    return parts
 
 
 def _as_list(value: T | list[T]) -> list[T]:

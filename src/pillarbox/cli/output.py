@@ -40,8 +40,12 @@ def print_lines(output: object, *, stderr: bool = False) -> None:
     first. Control characters are escaped, because a string may contain event data.
     """
     if isinstance(output, str):
-        print(output if isinstance(output, Styled) else printable(output), file=sys.stderr if stderr else sys.stdout)
-    elif isinstance(parts := getattr(output, "renderables", output), list):
+        line = output if isinstance(output, Styled) else printable(output)
+        print(line, file=_get_stream(stderr))
+        return
+
+    parts = getattr(output, "renderables", output)
+    if isinstance(parts, list):
         for part in parts:
             print_lines(part, stderr=stderr)
     else:
@@ -58,7 +62,7 @@ def wrap(prose: str, label: str = "", *, stderr: bool = False) -> list[str]:
         label: The start of the first line. The other lines are indented by its width.
         stderr: Whether the lines will be printed on stderr.
     """
-    if not (sys.stderr if stderr else sys.stdout).isatty():
+    if not _get_stream(stderr).isatty():
         return [label + prose]
 
     from rich.cells import cell_len  # A Chinese character takes two columns.
@@ -66,8 +70,8 @@ def wrap(prose: str, label: str = "", *, stderr: bool = False) -> list[str]:
     width = shutil.get_terminal_size().columns - len(label)
     lines: list[str] = []
     for word in _WORD.findall(printable(prose)):
-        if lines and cell_len(longer := f"{lines[-1]} {word}") <= width:
-            lines[-1] = longer
+        if lines and cell_len(f"{lines[-1]} {word}") <= width:
+            lines[-1] += f" {word}"
         else:
             lines.append(word)
 
@@ -77,7 +81,7 @@ def wrap(prose: str, label: str = "", *, stderr: bool = False) -> list[str]:
 
 def print_json(value: object, *, stderr: bool = False) -> None:
     """Print a value as one line of JSON. Timestamps are in ISO 8601 format, with their time zone."""
-    stream = sys.stderr if stderr else sys.stdout
+    stream = _get_stream(stderr)
     text = json.dumps(value, ensure_ascii=not _supports_unicode(stream), default=_to_json_string)
     print(printable_json(text), file=stream)
 
@@ -87,7 +91,7 @@ def console(*, stderr: bool = False) -> Console:
     from rich.console import Console
 
     # If the output is piped, use wide lines, so that `grep` and `cut` receive table rows that are not wrapped.
-    width = shutil.get_terminal_size().columns if (sys.stderr if stderr else sys.stdout).isatty() else 250
+    width = shutil.get_terminal_size().columns if _get_stream(stderr).isatty() else 250
     return Console(stderr=stderr, width=width, markup=False, highlight=False, emoji=False)
 
 
@@ -118,7 +122,10 @@ def progress(label: str) -> Iterator[Callable[[int, int | None], None]]:
         nonlocal printed_at
         if time.monotonic() - printed_at >= 10:
             printed_at = time.monotonic()
-            print(f"{label}: {done:,}" + (f" of {total:,}" if total else ""), file=sys.stderr)
+            line = f"{label}: {done:,}"
+            if total:
+                line += f" of {total:,}"
+            print(line, file=sys.stderr)
 
     # Each outbox has its own thread, and a terminal can show only one progress bar.
     if not screen.is_terminal or threading.current_thread() is not threading.main_thread():
@@ -137,6 +144,7 @@ def prepare_streams() -> None:
         sys.stdout = open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115 - stays open until the process exits
     if sys.stderr is None:
         sys.stderr = open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115
+
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
         sys.stdout.reconfigure(errors="backslashreplace")
 
@@ -154,11 +162,20 @@ def is_disk_full_on_stdout(error: OSError) -> bool:
     return error.errno in (errno.ENOSPC, errno.EDQUOT) and error.filename is None
 
 
+def _get_stream(stderr: bool) -> TextIO:
+    return sys.stderr if stderr else sys.stdout
+
+
 def _format_cell(value: object) -> str:
+    if value is None:
+        return "-"
     if isinstance(value, datetime):
         return value.isoformat(sep=" ", timespec="seconds")
-    text = "-" if value is None else f"{value:,}" if type(value) is int else str(value)
-    return printable(text[:MAX_TEXT]) + ("…" if len(text) > MAX_TEXT else "")
+
+    text = f"{value:,}" if type(value) is int else str(value)
+    if len(text) > MAX_TEXT:
+        return printable(text[:MAX_TEXT]) + "…"
+    return printable(text)
 
 
 def _to_json_string(value: object) -> str:

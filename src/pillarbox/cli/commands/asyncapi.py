@@ -25,7 +25,8 @@ def asyncapi(
     from pillarbox.ops.asyncapi import build_document
     from pillarbox.wiring.brokers import import_broker
 
-    if (application := context.application) is None:
+    application = context.application
+    if application is None:
         raise ObjectImportError(
             "There is no application to describe.", fix="Run `pillarbox --app MODULE:PILLARBOX asyncapi`."
         )
@@ -33,14 +34,18 @@ def asyncapi(
     consumers = application.consumers().values()  # In Django, this imports the modules that declare event types.
     broker = import_broker(application.settings["broker"])
     classes = list_declared_classes()
-    document, unrouted = build_document(title, api_version, broker, application.routes, consumers, classes)
+    document, unrouted = build_document(
+        title=title, version=api_version, broker=broker, routes=application.routes, consumers=consumers, classes=classes
+    )
     if not context.json:
         print(json.dumps(document, indent=2))
 
     notes = [f"{name!r} has no route, so the document does not say where it is sent." for name in unrouted]
-    notes += [
-        f"{message['name']!r} has no payload schema, because the application imports no @event_type class for it."
-        for message in document["components"]["messages"].values()
-        if "headers" in message and "contentType" not in message
-    ]
+    for message in document["components"]["messages"].values():
+        if "headers" in message and "contentType" not in message:
+            name = message["name"]
+            notes.append(
+                f"{name!r} has no payload schema, because the application imports no @event_type class for it."
+            )
+
     return Result(document, None, note=notes)

@@ -91,13 +91,18 @@ def doctor(
         slow_threshold=slow_threshold,
         timeout=timeout,
     )
+
     outboxes = context.settings_by_outbox()
     reports = map_outboxes(outboxes, lambda config: examine(config, options))
+
     show_all = show_all or bool(only)
-    results = {
-        name: report if isinstance(report, PillarboxError) else _to_result(report, show_all)
-        for name, report in reports.items()
-    }
+    results: dict[str, Result | PillarboxError] = {}
+    for name, outcome in reports.items():
+        if isinstance(outcome, PillarboxError):
+            results[name] = outcome
+        else:
+            results[name] = _to_result(outcome, show_all)
+
     if len(outboxes) > 1:
         return combine(results)
 
@@ -146,16 +151,16 @@ def _render_report(report: Report, show_all: bool) -> Iterator[Text]:
     errors = {f"[{error.code}] {error.message}": error for error in report.errors}
     for verdict in reversed(Verdict):
         for result in report.with_verdict(verdict):
-            evidence = [
-                item
-                for item in result.evidence
-                if item.text not in errors and (show_all or item.verdict in _PROBLEM_VERDICTS)
-            ]
+            evidence = [item for item in result.evidence if item.text not in errors]
+            if not show_all:
+                evidence = [item for item in evidence if item.verdict in _PROBLEM_VERDICTS]
+
             # The evidence is sorted worst first. If no remaining item has the result's verdict, then the verdict came
             # from one of `errors`, and the result is listed under that error instead.
             if evidence and evidence[0].verdict is verdict:
                 yield from _render_result(result, evidence)
-                yield from [] if verdict in _SUCCESS_VERDICTS else [Text()]
+                if verdict not in _SUCCESS_VERDICTS:
+                    yield Text()
 
     for text, error in errors.items():
         affected = [result.name for result in report.results if any(item.text == text for item in result.evidence)]
@@ -164,12 +169,17 @@ def _render_report(report: Report, show_all: bool) -> Iterator[Text]:
         yield from _labeled_prose("fix", adapt_commands(error.fix))
         yield Text()
 
-    counts = {verdict: len(report.with_verdict(verdict)) for verdict in Verdict}
-    totals = [
-        Text(f"{count} {_label(verdict)}", _VERDICT_STYLES[verdict] if count else "")
-        for verdict, count in counts.items()
-    ]
-    yield Text(", ").join(totals).append(f" ({report.seconds:.1f} s).{' The report is partial.' if errors else ''}")
+    totals = []
+    for verdict in Verdict:
+        count = len(report.with_verdict(verdict))
+        style = _VERDICT_STYLES[verdict] if count else ""
+        totals.append(Text(f"{count} {_label(verdict)}", style))
+
+    ending = f" ({report.seconds:.1f} s)."
+    if errors:
+        ending += " The report is partial."
+    yield Text(", ").join(totals).append(ending)
+
     if not show_all:
         yield Text("Add --all to see every check, and what the unknown ones need.", "dim")
 
@@ -198,17 +208,20 @@ def _render_result(result: CheckResult, evidence: list[Evidence]) -> Iterator[Te
         is_problem = item.verdict in _PROBLEM_VERDICTS
         if verdict in _SUCCESS_VERDICTS:
             yield from map(Text, wrap(printable(item.text), " " * (_LABEL_WIDTH + 2)))
+        elif is_problem:
+            yield from _labeled_prose("found", item.text)
+        elif item.verdict in _SUCCESS_VERDICTS:
+            yield from _labeled_prose("ok", item.text)
         else:
-            yield from _labeled_prose(
-                "found" if is_problem else "ok" if item.verdict in _SUCCESS_VERDICTS else "not checked", item.text
-            )
+            yield from _labeled_prose("not checked", item.text)
 
-        for index, fix in enumerate(item.fix.splitlines()):
-            label = "" if index else "fix" if is_problem else "to check"
+        label = "fix" if is_problem else "to check"
+        for fix in item.fix.splitlines():
             if fix[:1].isupper() and fix.endswith("."):  # A sentence. Other fixes are commands or SQL.
                 yield from _labeled_prose(label, adapt_commands(fix))
             else:
                 yield _labeled_line(label, adapt_commands(fix))
+            label = ""  # Only the first line has a label.
 
     if verdict in _PROBLEM_VERDICTS:
         yield from _labeled_prose("why", result.why)
@@ -225,5 +238,6 @@ def _labeled_line(label: str, text: str, style: str = "dim") -> Text:
 
 
 def _labeled_prose(label: str, prose: str, style: str = "dim") -> Iterator[Text]:
-    for index, line in enumerate(wrap(prose, " " * _LABEL_WIDTH)):
-        yield _labeled_line("" if index else label, line[_LABEL_WIDTH:], style)
+    for line in wrap(prose, " " * _LABEL_WIDTH):
+        yield _labeled_line(label, line[_LABEL_WIDTH:], style)
+        label = ""  # Only the first line has a label.

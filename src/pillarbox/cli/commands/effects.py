@@ -99,13 +99,20 @@ def resolve_effect(
 
     Afterwards, replay the event so that the consumer can finish processing it.
     """
-    if (done is not None) + not_done + refused != 1:
+    outcomes_given = [done is not None, not_done, refused]
+    if sum(outcomes_given) != 1:
         raise typer.BadParameter("specify exactly one of --done JSON, --not-done and --refused")
 
     from pillarbox.db.connections.transactions import Transactions
     from pillarbox.ops.repair.effects import Decision, resolve
 
-    decision = Decision("done" if done is not None else "refused" if refused else "not_done", by, reason, answer=done)
+    if done is not None:
+        decision = Decision("done", by=by, reason=reason, answer=done)
+    elif refused:
+        decision = Decision("refused", by=by, reason=reason)
+    else:
+        decision = Decision("not_done", by=by, reason=reason)
+
     with context.open_inbox() as engine:
         previous = Transactions(engine).write(
             lambda connection: resolve(connection, effect_id, decision, started=force)
@@ -125,9 +132,8 @@ def resolve_effect(
 def _render_details(record: EffectDetails) -> object:
     values = record.effect._asdict() | record._asdict()
     hidden = ("effect", "resolutions", "error_type")
-    fields = table(
-        (), [(name, str(value)) for name, value in values.items() if name not in hidden and value is not None]
-    )
+    shown = [(name, str(value)) for name, value in values.items() if name not in hidden and value is not None]
+    fields = table((), shown)
     if not record.resolutions:
         return fields
 

@@ -55,7 +55,7 @@ def redirect(
     from pillarbox.core.relay.repair.redirect import Redirect
     from pillarbox.wiring.databases import open_tables
 
-    request = Redirect(old, new, by, reason)
+    request = Redirect(old=old, new=new, by=by, reason=reason)
 
     def count(config: Config) -> tuple[Config, int]:
         with open_tables(config) as transactions:
@@ -76,8 +76,12 @@ def redirect(
         return Result(data, lambda: f"{counted(events, 'event')} from {old!r} to {new!r} {outcome}.", note=note)
 
     plans = map_outboxes(context.settings_by_outbox(), count)
-    if (total := sum(events for _, events in without_errors(plans).values())) and not (dry_run or yes):
-        counts = {name: plan if isinstance(plan, PillarboxError) else plan[1] for name, plan in plans.items()}
+    event_counts = {name: events for name, (_config, events) in without_errors(plans).items()}
+    total = sum(event_counts.values())
+    if total and not (dry_run or yes):
+        counts: dict[str, int | PillarboxError] = {}
+        for name, plan in plans.items():
+            counts[name] = plan if isinstance(plan, PillarboxError) else event_counts[name]
         confirm_once(context, counts, f"Redirect {counted(total, 'event')} to {new!r}?", "pass --yes to confirm")
 
     return apply_plans(plans, apply)
@@ -141,7 +145,7 @@ def erase(
     from pillarbox.wiring.brokers import list_database_brokers
     from pillarbox.wiring.databases import open_engine, open_tables
 
-    erasure = Erasure(aggregate_type, aggregate_id, by, reason, cancel_unsent)
+    erasure = Erasure(aggregate_type, aggregate_id, by=by, reason=reason, cancel_unsent=cancel_unsent)
     configs = context.settings_by_outbox()
 
     def find(config: Config) -> AggregateEvents:
@@ -149,8 +153,12 @@ def erase(
             return erasure.find(transactions)
 
     def erase_in_broker(config: Config, *, dry_run: bool) -> set[str]:
-        erase_in = partial(maintenance.erase, aggregate_type=aggregate_type, aggregate_id=aggregate_id, dry_run=dry_run)
-        return set[str]().union(*(erase_in(broker.location) for broker in list_database_brokers(config)))
+        erased: set[str] = set()
+        for broker in list_database_brokers(config):
+            erased |= maintenance.erase(
+                broker.location, aggregate_type=aggregate_type, aggregate_id=aggregate_id, dry_run=dry_run
+            )
+        return erased
 
     # An erasure must be complete, so nothing is changed if one outbox refuses or is unavailable.
     outcomes = map_outboxes(configs, find)
@@ -160,14 +168,19 @@ def erase(
 
     aggregates = without_errors(outcomes)
     event_ids = {event_id for aggregate in aggregates.values() for event_id in aggregate.event_ids}
-    event_ids |= {event_id for config in configs.values() for event_id in erase_in_broker(config, dry_run=True)}
+    for config in configs.values():
+        event_ids |= erase_in_broker(config, dry_run=True)
+
     with ExitStack() as stack:
-        databases = {config.database: config for config in configs.values()} | {
-            url: Config(database=url) for url in inboxes or ()
-        }
-        inbox_by_url = {
-            url: Transactions(stack.enter_context(open_engine(config))) for url, config in databases.items()
-        }
+        databases = {config.database: config for config in configs.values()}
+        for url in inboxes or ():
+            databases[url] = Config(database=url)
+
+        inbox_by_url = {}
+        for database, config in databases.items():
+            engine = stack.enter_context(open_engine(config))
+            inbox_by_url[database] = Transactions(engine)
+
         for url in inboxes or ():
             require_sqlite_file(url)
             inbox_by_url[url].read(lambda connection: check_schema(connection, "inbox"))
@@ -177,13 +190,15 @@ def erase(
         if event_ids and not (dry_run or yes):
             confirm(context, f"Erase {counted(len(event_ids), 'event')} permanently?", "pass --yes to confirm")
 
-        for name in () if dry_run else aggregates:
-            with open_tables(configs[name]) as transactions:
-                erasure.erase_outbox(transactions, aggregates[name])
+        if dry_run:
+            deleted = len(parked)
+        else:
+            for name, aggregate in aggregates.items():
+                with open_tables(configs[name]) as transactions:
+                    erasure.erase_outbox(transactions, aggregate)
+                erase_in_broker(configs[name], dry_run=False)
+            deleted = sum(erasure.erase_parked(inbox, event_ids) for inbox in inbox_by_url.values())
 
-            erase_in_broker(configs[name], dry_run=False)
-
-        deleted = len(parked) if dry_run else sum(erasure.erase_parked(db, event_ids) for db in inbox_by_url.values())
         effects = sum(erasure.erase_inbox(inbox, event_ids, dry_run=dry_run) for inbox in inbox_by_url.values())
 
     unsent = sum((aggregate.unsent for aggregate in aggregates.values()), Counter[str]())
@@ -227,8 +242,9 @@ def discard_unfinished(
         else:
             raise typer.BadParameter(f"the database is {name}; unless it is in production, pass --confirm {name}")
 
+    verb = "Would discard" if dry_run else "Discarded"
     message = (
-        f"{'Would discard' if dry_run else 'Discarded'} {counted(work.unsent, 'unsent event')},"
+        f"{verb} {counted(work.unsent, 'unsent event')},"
         f" {counted(work.messages, 'broker message')} and {counted(work.parked, 'consumer event')} in {name}."
     )
     return Result({"database": name, "dry_run": dry_run, **work._asdict()}, lambda: message)
@@ -243,9 +259,10 @@ def _render_erasure(data: dict[str, Any]) -> list[str]:
         lines.append(f"{counted(data['parked'], 'unfinished event')} of consumers {verb}deleted without being handled.")
     if data["canceled"]:
         lines.append(f"{counted(data['canceled'], 'scheduled event')} {verb}canceled.")
-
     if data["discarded"]:
         discarded = counted(data["discarded"], "unsent event")
         lines.append(f"{discarded} {verb}discarded. An attempt that had already started may have reached the broker.")
 
-    return [*lines, *(line.format(destinations=", ".join(data["destinations"]) or "none") for line in _NOT_ERASED)]
+    destinations = ", ".join(data["destinations"]) or "none"
+    lines += [line.format(destinations=destinations) for line in _NOT_ERASED]
+    return lines

@@ -51,12 +51,18 @@ def dashboard(
     from pillarbox.ops.telemetry.server import ListenAddress
 
     def print_login_url(url: str) -> None:
-        print(json.dumps({"url": url}) if context.json else f"Open this one-time login URL: {url}", flush=True)
+        if context.json:
+            print(json.dumps({"url": url}), flush=True)
+        else:
+            print(f"Open this one-time login URL: {url}", flush=True)
 
     title = context.outbox or "Pillarbox"
     stopping = threading.Event()
-    options = DashboardOptions(title, inbox or (), mask or (), cast("Any", payloads), trace_url)
+    options = DashboardOptions(
+        name=title, inboxes=inbox or (), mask=mask or (), payloads=cast("Any", payloads), trace_url=trace_url
+    )
     user = User(by, "viewer" if read_only else "operator")
+
     with serving(
         context.settings_by_outbox(),
         options,
@@ -121,9 +127,9 @@ class _Exporter:
                 for outbox, reading in self.backlogs().items()
                 for finding in reading.findings
             }
+
             for outbox, cause in current_titles.keys() - previous_titles.keys():
                 log.warning("outbox %s: %s: %s", outbox, cause, current_titles[outbox, cause])
-
             for outbox, cause in previous_titles.keys() - current_titles.keys():
                 log.info("outbox %s: %s is resolved", outbox, cause)
 

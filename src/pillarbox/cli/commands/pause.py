@@ -54,7 +54,6 @@ def pause(
         inboxes = _find_inboxes(systems, name)
         for database in inboxes:
             database.transactions.write(partial(pauses.begin, consumer=name, by=by, reason=reason))
-
         _require_all_databases(systems, f"{name!r} is paused in the other databases, but handlers may still run.")
 
         if not context.json:
@@ -185,7 +184,6 @@ def _render_pause(name: str, paused: PausedConsumer) -> Iterator[str]:
         yield from wrap(f"{name} is paused, but handlers may still run. These processes have not confirmed the pause:")
         for beat in paused.unconfirmed:
             yield from wrap(f"{beat.instance} {_describe_unconfirmed(beat)}", "  - ")
-
         yield "Repeat the command to wait again."
     elif paused.processes:
         yield from wrap(f"{name} is paused. Every process has confirmed that its handlers have stopped.")

@@ -65,14 +65,19 @@ def reconcile(
     from pillarbox.ops.search import reconcile as ops
     from pillarbox.ops.search.wiring import open_systems
 
-    scope = ops.Scope(parse_time(since, "--since"), business, queries, tuple(topic or ()), grace)
+    scope = ops.Scope(
+        since=parse_time(since, "--since"), business=business, applied=queries, topics=tuple(topic or ()), grace=grace
+    )
     selected = context.settings_by_outbox()
     # The other outboxes are needed so that their events are not reported as ghosts (published, but in no outbox).
     outboxes = context.configured_outboxes()
     groups = _group_by_broker(selected)
 
     def reconcile_group(names: list[str]) -> Result:
-        file = Path(f"{out}.{names[0]}") if out and len(groups) > 1 else out
+        file = out
+        if out and len(groups) > 1:
+            file = Path(f"{out}.{names[0]}")
+
         with progress("rows read") as update_progress:
             group_scope = replace(scope, outboxes=tuple(names))
             report = ops.reconcile(
@@ -99,7 +104,10 @@ def _parse_applied(values: list[str]) -> dict[str, str]:
 
 
 def _group_by_broker(outboxes: Mapping[str, Config]) -> list[list[str]]:
-    """Outboxes on one broker may share topics and consumers. They are checked together, so that each is read once."""
+    """Group the names of the outboxes by their broker.
+
+    Outboxes on one broker may share topics and consumers. They are checked together, so that each is read once.
+    """
     from pillarbox.wiring.brokers import resolve_broker
 
     groups: dict[object, list[str]] = {}

@@ -62,12 +62,12 @@ _BENIGN_REASONS: Final = {
 
 
 def render_report(report: Report, out: Path | None) -> list[str]:
+    lines = wrap(_summarize(report))
+    if "ghost" in report.found:
+        lines += wrap(_CHECK_OTHER_SERVICES)
+
     rows_read = ", ".join(f"{system} {rows:,}" for system, rows in report.read.items()) or "none"
-    lines = [
-        *wrap(_summarize(report)),
-        *(wrap(_CHECK_OTHER_SERVICES) if "ghost" in report.found else ()),
-        *wrap(f"{report.since:%Y-%m-%d %H:%M:%S} to {report.until:%Y-%m-%d %H:%M:%S} UTC; rows: {rows_read}"),
-    ]
+    lines += wrap(f"{report.since:%Y-%m-%d %H:%M:%S} to {report.until:%Y-%m-%d %H:%M:%S} UTC; rows: {rows_read}")
     for reason, count in report.benign.items():
         lines += wrap(_BENIGN_REASONS[reason], f"{count:,} ")
 
@@ -81,8 +81,10 @@ def render_report(report: Report, out: Path | None) -> list[str]:
         next_step = next_step.format(file=shlex.quote(str(out or "FILE")), event=examples[0].event_id)
         lines += wrap(adapt_commands(next_step), "  next: ")
 
-    if report.found:
-        lines += ["", f"The full list is in {out}." if out else "Run again with --out FILE to get the full list."]
+    if report.found and out:
+        lines += ["", f"The full list is in {out}."]
+    elif report.found:
+        lines += ["", "Run again with --out FILE to get the full list."]
 
     lines += render_gaps([*report.unchecked, *report.gaps])
     if out and not report.complete:

@@ -31,6 +31,7 @@ def relay(
     check_options(until_empty, timeout, interval)
     outboxes = context.settings_by_outbox()
     config = next(iter(outboxes.values()))  # The [relay] settings are the same for all outboxes.
+
     from pillarbox.cli.relay_group import RelayGroup, plan_relays
     from pillarbox.cli.signals import run_until_signaled
     from pillarbox.ops.telemetry.server import ListenAddress, monitoring_routes, serve
@@ -43,6 +44,7 @@ def relay(
     http_server = serve(address, monitoring_routes(relays)) if address else nullcontext()
     runs_user_code = context.application is not None or any(map(imports_user_code, outboxes.values()))
     memory_tuning = nullcontext() if runs_user_code else tuned_memory_management()
+
     with memory_tuning, http_server, stop_after(timeout, relays.stop) as timed_out:
 
         def work() -> None:
