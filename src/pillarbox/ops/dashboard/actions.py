@@ -97,31 +97,35 @@ class Action:
     irreversible: bool = False
 
 
-_NOTHING_TO_DO: Final = Preview("", 0, None, {})
+_NOTHING_TO_DO: Final = Preview(subject="", count=0, data=None, context={})
 
 # Findings
 
 
 def _preview_findings(sources: Sources, query: Fields) -> Preview:
-    findings = [finding for finding in sources.monitor.status().findings if finding.cause == query["cause"]]
+    cause = query["cause"]
+    findings = [finding for finding in sources.monitor.status().findings if finding.cause == cause]
     event_counts = [finding.events for finding in findings]
-    return Preview(query["cause"], len(findings), [query["cause"], event_counts], {"findings": findings})
+    return Preview(cause, count=len(findings), data=[cause, event_counts], context={"findings": findings})
 
 
 def _acknowledge(sources: Sources, submission: Submission, resolved: bool = False) -> ActionResult:
-    cause = submission.data[0]
-    by = submission.by
-    reason = submission.reason
-    sources.transactions.write(partial(acknowledge, cause=cause, by=by, reason=reason, resolved=resolved))
+    cause, _event_counts = submission.data
+    record = partial(acknowledge, cause=cause, by=submission.by, reason=submission.reason, resolved=resolved)
+    sources.transactions.write(record)
     return ActionResult(1)
 
 
 def _preview_close(sources: Sources, query: Fields) -> Preview:
-    return _preview_findings(sources, query) if query["cause"] in MANUALLY_CLOSED_CAUSES else _NOTHING_TO_DO
+    if query["cause"] not in MANUALLY_CLOSED_CAUSES:
+        return _NOTHING_TO_DO
+    return _preview_findings(sources, query)
 
 
 def _close(sources: Sources, submission: Submission) -> ActionResult:
-    if _preview_findings(sources, Fields(cause=submission.data[0])).data != submission.data:
+    cause, _event_counts = submission.data
+    current = _preview_findings(sources, Fields(cause=cause))
+    if current.data != submission.data:
         return ActionResult(0)  # the finding has changed, and the operator has not seen the new version
     return _acknowledge(sources, submission, resolved=True)
 
@@ -135,20 +139,26 @@ def _get_database(sources: Sources, inbox: str, consumer: str | None) -> Transac
 
 def _select_failures(query: Fields) -> FailureFilter | list[str]:
     if not (query["id"] or query["selected"]):
-        return FailureFilter(query.get("type"), query.get("to"), without_event=not query["to"])
+        return FailureFilter(event_type=query.get("type"), destination=query.get("to"), without_event=not query["to"])
+
     event_ids = [query[name] for name in ("id", *_CHECKBOX_FIELDS) if query[name]]
     if not event_ids:
         raise HttpError(400, gettext("Select at least one event."))
-    # A consumer also receives the events of other producers, whose IDs need not be UUIDs.
-    return event_ids if query["consumer"] else [*map(parse_event_id, event_ids)]
+
+    if query["consumer"]:
+        return event_ids  # A consumer also receives the events of other producers, whose IDs need not be UUIDs.
+    return [parse_event_id(event_id) for event_id in event_ids]
 
 
 def _preview_failures(sources: Sources, query: Fields) -> Preview:
     consumer = query["consumer"] or None
     selection = _select_failures(query)
     preview = _get_database(sources, query["inbox"], consumer).read(
-        lambda conn: previews.preview_failures(conn, selection, query["to"], query["why"], consumer)
+        lambda conn: previews.preview_failures(
+            conn, selection, destination=query["to"], reason=query["why"], consumer=consumer
+        )
     )
+
     snapshot = preview.snapshot
     if isinstance(snapshot, ConsumerSnapshot):
         ids: Any = snapshot.event_ids
@@ -168,7 +178,9 @@ def _submitted_failures(sources: Sources, submission: Submission) -> tuple[Trans
     last_failed_at = datetime.fromisoformat(failed_at)
     if consumer:
         return transactions, ConsumerSnapshot(consumer, ids, was_dead, last_failed_at)
-    return transactions, RelayFailureSnapshot(ids[0], ids[1], was_dead, last_failed_at)
+
+    row_ids, destination_nos = ids
+    return transactions, RelayFailureSnapshot(row_ids, destination_nos, was_dead, last_failed_at)
 
 
 def _replay(sources: Sources, submission: Submission) -> ActionResult:
@@ -184,9 +196,11 @@ def _replay(sources: Sources, submission: Submission) -> ActionResult:
 
     is_consumer = isinstance(snapshot, ConsumerSnapshot)
     if unfinished is None:
-        return ActionResult(1, "applied" if is_consumer else "confirmed")
+        outcome = "applied" if is_consumer else "confirmed"
+        return ActionResult(1, outcome)
     if unfinished.has_failed:
-        return ActionResult(1, "handler_failed" if is_consumer else "failed_again", unfinished.error or "")
+        outcome = "handler_failed" if is_consumer else "failed_again"
+        return ActionResult(1, outcome, detail=unfinished.error or "")
 
     return ActionResult(1, "unconfirmed")
 
@@ -216,9 +230,8 @@ def _preview_orphans(sources: Sources, query: Fields) -> Preview:
 
 def _requeue(sources: Sources, submission: Submission) -> ActionResult:
     orphans = requeue.find_orphans_by_id(sources.transactions, submission.data)
-    return ActionResult(
-        requeue.requeue(sources.transactions, orphans, by=submission.by, reason=submission.reason).requeued
-    )
+    result = requeue.requeue(sources.transactions, orphans, by=submission.by, reason=submission.reason)
+    return ActionResult(result.requeued)
 
 
 # Scheduled events
@@ -229,12 +242,15 @@ def _preview_scheduled(sources: Sources, query: Fields) -> Preview:
     deliveries = sources.transactions.read(lambda conn: read_deliveries(conn, get_by_event_ids(conn, [event_id])))
     if {delivery.state for delivery in deliveries} != {"SCHEDULED"}:
         return _NOTHING_TO_DO
-    return Preview(event_id, 1, event_id, {"deliveries": deliveries}, event_id=event_id)
+
+    return Preview(event_id, count=1, data=event_id, context={"deliveries": deliveries}, event_id=event_id)
 
 
 def _cancel(sources: Sources, submission: Submission) -> ActionResult:
     cancel = partial(scheduled.cancel, event_id=submission.data, by=submission.by, reason=submission.reason)
-    return ActionResult(1) if sources.transactions.write(cancel) else ActionResult(0, "too_late")
+    if sources.transactions.write(cancel):
+        return ActionResult(1)
+    return ActionResult(0, "too_late")
 
 
 # Consumers
@@ -250,7 +266,8 @@ def _get_inbox(sources: Sources, name: str) -> InboxAccess:
 def _preview_pause(sources: Sources, query: Fields) -> Preview:
     name = query["consumer"]
     facts = sources.monitor.status().facts
-    beats = [beat for consumer in facts.consumers if consumer.name == name for beat in consumer.heartbeats]
+    consumers = [consumer for consumer in facts.consumers if consumer.name == name]
+    beats = [beat for consumer in consumers for beat in consumer.heartbeats]
     if not beats or name in facts.fully_paused:
         return _NOTHING_TO_DO
 
@@ -284,7 +301,6 @@ def _resume(sources: Sources, submission: Submission) -> ActionResult:
         pause = pauses.read_open(connection).get(name)
         if pause is None or pause.id not in pause_ids.values():
             return False
-
         return pauses.end(connection, name, by=submission.by, reason=submission.reason)
 
     ended = [_get_inbox(sources, database).transactions.write(end_unless_replaced) for database in pause_ids]
@@ -296,8 +312,10 @@ def _preview_effect(sources: Sources, query: Fields) -> Preview:
     inbox = _get_inbox(sources, query["inbox"])
     if not any(effect.id == query["effect"] for effect in sources.read_inbox(inbox).in_doubt):
         return _NOTHING_TO_DO
+
     details = inbox.transactions.read(partial(effects.read_details, effect_id=query["effect"]))
-    return Preview(details.effect.id, 1, [inbox.name, details.effect.id, details.effect.attempts], {"details": details})
+    effect = details.effect
+    return Preview(effect.id, count=1, data=[inbox.name, effect.id, effect.attempts], context={"details": details})
 
 
 def _resolve(sources: Sources, submission: Submission) -> ActionResult:

@@ -94,12 +94,15 @@ class Dashboard:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             return
+
         request = requests.Request(scope, receive)
         result = await run_in_threadpool(self._login, request)
         user = await result if inspect.isawaitable(result) else result
         if user is not None and not isinstance(user, User):
             raise AuthenticationRequiredError(f"login returned a {type(user).__name__}, not a User or None.")
-        await (await self._adapter.handle(request, user))(scope, receive, send)
+
+        response = await self._adapter.handle(request, user)
+        await response(scope, receive, send)
 
     def close(self) -> None:
         """Close the dashboard's database connections. Call this when the application shuts down.
@@ -136,20 +139,26 @@ class AsgiAdapter:
     async def handle(self, request: requests.Request, user: User | None) -> responses.Response:
         scope = request.scope
         path = scope["path"].removeprefix(scope.get("root_path", "")).strip("/")
-        last_segment = (scope.get("raw_path") or b"").partition(b"?")[0].rpartition(b"/")[2]
+
+        raw_path, _, _ = (scope.get("raw_path") or b"").partition(b"?")
+        _, _, last_segment = raw_path.rpartition(b"/")
         is_folder = not path or (isinstance(self.site, OutboxList) and path in self.site.sites)
         if last_segment and is_folder:  # Redirect /outbox to /outbox/, because the pages use relative links.
             return to_starlette(redirect(f"./{quote(last_segment, safe='%')}/"))
 
-        try:
-            body = await _read_body(request) if user and request.method == "POST" else b""
-        except (TimeoutError, requests.ClientDisconnect):
-            return to_starlette(Response(408))
+        body = b""
+        if user and request.method == "POST":
+            try:
+                body = await _read_body(request)
+            except (TimeoutError, requests.ClientDisconnect):
+                return to_starlette(Response(408))
 
+        query = scope["query_string"].decode(errors="replace")
         site_request = Request(
-            request.method, path, scope["query_string"].decode(errors="replace"), request.headers, user, body
+            method=request.method, path=path, query=query, headers=request.headers, user=user, body=body
         )
-        return to_starlette(await anyio.to_thread.run_sync(self.site.handle, site_request, limiter=self._threads))
+        response = await anyio.to_thread.run_sync(self.site.handle, site_request, limiter=self._threads)
+        return to_starlette(response)
 
 
 def to_starlette(response: Response) -> responses.Response:

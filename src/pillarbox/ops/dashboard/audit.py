@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import re
 import secrets
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import partial
@@ -64,8 +64,14 @@ def next_action_id(connection: Connection, subject: str) -> tuple[str, AuditEntr
     """Return the ID for the next action on this subject, and the previous action if there is one."""
     prefix = hashlib.sha256(subject.encode()).hexdigest()[:32]
     previous = _read_last_action(connection, prefix)
-    sequence_no = int(previous.action_id[-_SEQUENCE_DIGITS:]) + 1 if previous else 1
-    return f"{prefix}{sequence_no:0{_SEQUENCE_DIGITS}}", _to_entry(previous) if previous else None
+    if previous:
+        sequence_no = int(previous.action_id[-_SEQUENCE_DIGITS:]) + 1
+        previous_entry = _to_entry(previous)
+    else:
+        sequence_no = 1
+        previous_entry = None
+
+    return f"{prefix}{sequence_no:0{_SEQUENCE_DIGITS}}", previous_entry
 
 
 def start_action(transactions: Transactions, action: Action) -> bool:
@@ -86,7 +92,10 @@ def finish_action(connection: Connection, action_id: str, count: int, outcome: s
 
 def get_entry(connection: Connection, action_id: str) -> AuditEntry | None:
     """Return a dashboard action. ``action_id`` comes from a URL, so it is validated first."""
-    row = _read_last_action(connection, action_id) if re.fullmatch("[0-9a-f]{40}", action_id) else None
+    if not re.fullmatch("[0-9a-f]{40}", action_id):
+        return None
+
+    row = _read_last_action(connection, action_id)
     return _to_entry(row) if row else None
 
 
@@ -100,6 +109,7 @@ def read_inbox_entries(connection: Connection) -> list[AuditEntry]:
     """Return the most recent prunes, erasures, resolved effects and actions on parked events, if there is an inbox."""
     if not has_table(connection, inbox_audit.name):
         return []
+
     rows = connection.execute(_select_newest(inbox_audit))
     entries = [replace(_to_entry(row), detail=row.verdict or row.detail or "") for row in rows]
     return [*entries, *_read_parked_entries(connection)]
@@ -119,22 +129,24 @@ def merge_entries(entries: Iterable[AuditEntry]) -> list[AuditEntry]:
     newest_first = sorted(entries, key=lambda entry: entry.at, reverse=True)
     actions = [entry for entry in newest_first if entry.id]
     dashboard_actions = [entry for entry in actions if entry.from_dashboard]
-    return [
-        entry
-        for entry in newest_first
-        if entry.from_dashboard
-        or not any(_is_duplicate(entry, other) for other in (dashboard_actions if entry.id else actions))
-    ][:MAX_ENTRIES]
+
+    merged = []
+    for entry in newest_first:
+        possible_originals = dashboard_actions if entry.id else actions
+        if entry.from_dashboard or not any(_is_duplicate(entry, other) for other in possible_originals):
+            merged.append(entry)
+
+    return merged[:MAX_ENTRIES]
 
 
 def _is_duplicate(entry: AuditEntry, dashboard_action: AuditEntry) -> bool:
+    if entry.by != dashboard_action.by or entry.reason != dashboard_action.reason:
+        return False
+
     # A replay of an event that waits for a retry is recorded as "retry".
-    actions = (
-        dashboard_action.action,
-        {"replay": "retry", "discard-unfinished": "discard"}.get(dashboard_action.action),
-    )
-    matches = (entry.by, entry.reason) == (dashboard_action.by, dashboard_action.reason) and entry.action in actions
-    return matches and abs(entry.at - dashboard_action.at) < _SAME_ACTION_WINDOW
+    other_name = {"replay": "retry", "discard-unfinished": "discard"}.get(dashboard_action.action)
+    is_same_action = entry.action in (dashboard_action.action, other_name)
+    return is_same_action and abs(entry.at - dashboard_action.at) < _SAME_ACTION_WINDOW
 
 
 def _read_delivery_entries(connection: Connection) -> Iterator[AuditEntry]:
@@ -143,11 +155,18 @@ def _read_delivery_entries(connection: Connection) -> Iterator[AuditEntry]:
     query = select(columns.acted_at, columns.acted_by, columns.action, func.substr(columns.reason, 1, 600))
     rows = connection.execute(query.order_by(columns.seq.desc()).limit(_MAX_REPLAY_ROWS)).all()
     cut_off = rows[-1] if len(rows) == _MAX_REPLAY_ROWS else None
-    for (by, action, reason, _), group in groupby(rows, lambda row: (*row[1:], f"{row.acted_at:%F %R}")):
+
+    for (by, action, reason, _minute), group in groupby(rows, _grouping_key):
         *newer, oldest = group
-        at = clock.aware(oldest.acted_at)
-        is_partial = oldest is cut_off
-        yield AuditEntry(at, by, action, "", reason, len(newer) + 1, is_partial=is_partial)
+        yield AuditEntry(
+            at=clock.aware(oldest.acted_at),
+            by=by,
+            action=action,
+            subject="",
+            reason=reason,
+            count=len(newer) + 1,
+            is_partial=oldest is cut_off,
+        )
 
 
 def _read_parked_entries(connection: Connection) -> Iterator[AuditEntry]:
@@ -158,12 +177,27 @@ def _read_parked_entries(connection: Connection) -> Iterator[AuditEntry]:
     )
     rows = connection.execute(query.order_by(columns.seq.desc()).limit(_MAX_REPLAY_ROWS)).all()
     cut_off = rows[-1] if len(rows) == _MAX_REPLAY_ROWS else None
-    for (by, action, consumer, reason, _), group in groupby(rows, lambda row: (*row[1:], f"{row.acted_at:%F %R}")):
+
+    for (by, action, consumer, reason, _minute), group in groupby(rows, _grouping_key):
+        if action in ("erase", "rename"):
+            continue
+
         *newer, oldest = group
-        if action not in ("erase", "rename"):
-            at = clock.aware(oldest.acted_at)
-            is_partial = oldest is cut_off
-            yield AuditEntry(at, by, action, consumer, reason, len(newer) + 1, is_partial=is_partial)
+        yield AuditEntry(
+            at=clock.aware(oldest.acted_at),
+            by=by,
+            action=action,
+            subject=consumer,
+            reason=reason,
+            count=len(newer) + 1,
+            is_partial=oldest is cut_off,
+        )
+
+
+def _grouping_key(row: Sequence[Any]) -> tuple[Any, ...]:
+    """Return the values that the repair rows of one action share: the columns after the time, and the minute."""
+    acted_at, *other_columns = row
+    return (*other_columns, f"{acted_at:%F %R}")
 
 
 def _insert_action(connection: Connection, action: Action, request_id: str) -> None:
@@ -186,14 +220,14 @@ def _read_last_action(connection: Connection, id_prefix: str) -> Row[Any] | None
 
 def _to_entry(row: Row[Any]) -> AuditEntry:
     return AuditEntry(
-        clock.aware(row.acted_at),
-        row.acted_by,
-        row.action,
-        row.subject,
-        row.reason,
-        row.affected,
-        row.outcome,
-        row.detail or "",
-        row.action_id,
+        at=clock.aware(row.acted_at),
+        by=row.acted_by,
+        action=row.action,
+        subject=row.subject,
+        reason=row.reason,
+        count=row.affected,
+        outcome=row.outcome,
+        detail=row.detail or "",
+        id=row.action_id,
         from_dashboard=row.request_id is not None,
     )

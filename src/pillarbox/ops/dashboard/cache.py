@@ -46,7 +46,9 @@ class CachedQuery(Generic[T]):
     def __init__(self) -> None:
         self.idle = threading.Event()
         self.idle.set()
-        self.fresh_until = self._started_at = self._usable_until = float("-inf")
+        self.fresh_until = float("-inf")
+        self._started_at = float("-inf")
+        self._usable_until = float("-inf")
         self._result: QueryResult[T] = QueryResult()
 
     def start(self, read: Callable[[], T], cache_seconds: float) -> None:
@@ -61,12 +63,17 @@ class CachedQuery(Generic[T]):
         therefore do not wait at all.
         """
         had_usable_result = time.monotonic() < self._usable_until
-        timeout = WAIT_SECONDS if timeout is None else timeout
+        if timeout is None:
+            timeout = WAIT_SECONDS
         if had_usable_result:
             timeout = min(timeout, SHORT_WAIT_SECONDS)
+
         self.idle.wait(self._started_at + timeout - time.monotonic())
+
         # Check the time again, because the query may have finished during the wait.
-        return self._result if had_usable_result or time.monotonic() < self._usable_until else QueryResult()
+        if had_usable_result or time.monotonic() < self._usable_until:
+            return self._result
+        return QueryResult()
 
     def _run(self, read: Callable[[], T], cache_seconds: float) -> None:
         try:
@@ -97,15 +104,19 @@ class QueryCache:
     def get(self, key: Hashable, read: Callable[[], T], cache_seconds: float | None = None) -> CachedQuery[T]:
         """Return the query for `key`, and start `read` in the background unless the cached result is fresh."""
         with self._lock:
-            query = self._queries[key] = self._queries.pop(key, CachedQuery())  # Move the key to the end (newest).
+            query = self._queries.pop(key, CachedQuery())
+            self._queries[key] = query  # The key is now at the end (newest).
             if len(self._queries) > _MAX_ENTRIES:
-                del self._queries[next(iter(self._queries))]
+                oldest_key = next(iter(self._queries))
+                del self._queries[oldest_key]
 
             self._running = [running for running in self._running if not running.idle.is_set()]
             needs_refresh = query.idle.is_set() and time.monotonic() > query.fresh_until
             if needs_refresh and len(self._running) < self._max_running:
+                if cache_seconds is None:
+                    cache_seconds = CACHE_SECONDS
                 self._running.append(query)
-                query.start(read, CACHE_SECONDS if cache_seconds is None else cache_seconds)
+                query.start(read, cache_seconds)
 
             return query
 

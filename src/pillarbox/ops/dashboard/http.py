@@ -63,7 +63,8 @@ class HttpError(Exception):
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)
-        self.status, self.message = status, message
+        self.status = status
+        self.message = message
 
 
 class Fields(dict[str, str]):
@@ -75,8 +76,12 @@ class Fields(dict[str, str]):
             fields = cls(parse_qsl(encoded, max_num_fields=40))
         except ValueError as error:
             raise HttpError(400, BAD_REQUEST) from error
-        if any("\0" in value or (len(value) > 2_000 and name != "ticket") for name, value in fields.items()):
-            raise HttpError(400, BAD_REQUEST)
+
+        for name, value in fields.items():
+            is_too_long = len(value) > 2_000 and name != "ticket"
+            if "\0" in value or is_too_long:
+                raise HttpError(400, BAD_REQUEST)
+
         return fields
 
     def __missing__(self, name: str) -> str:
@@ -120,6 +125,7 @@ class TicketSigner:
         if not isinstance(secret, str) or len(secret) < 16:
             fix = "Generate one with secrets.token_hex(), and use it in all processes."
             raise ConfigError("The dashboard's secret must have at least 16 characters.", fix=fix)
+
         signing = {"key_derivation": "hmac", "digest_method": hashlib.sha256}
         self._serializer = URLSafeTimedSerializer(secret, signer_kwargs=signing)
 
@@ -133,6 +139,7 @@ class TicketSigner:
             fields, signed_at = self._serializer.loads(signed, return_timestamp=True, salt=_make_salt(scope))
         except BadData as error:
             raise HttpError(403, INVALID_FORM) from error
+
         # The `max_age` of itsdangerous would also reject a new ticket from a server whose clock is slightly ahead.
         if time.time() - signed_at.timestamp() > FORM_TOKEN_SECONDS:
             raise HttpError(403, gettext("This form is more than half an hour old. Nothing was changed."))

@@ -80,6 +80,7 @@ class DashboardOptions:
         for name in ("inboxes", "mask"):
             if not isinstance(getattr(self, name), (list, tuple)):
                 raise ConfigError(f"The dashboard option {name} must be a list.", fix=f"Write {name}=[…].")
+
         if self.payloads not in get_args(PayloadAudience):
             fix = f"Choose from {', '.join(get_args(PayloadAudience))}."
             raise ConfigError(f"Invalid value {self.payloads!r} for the dashboard option payloads.", fix=fix)

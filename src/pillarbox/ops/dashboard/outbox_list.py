@@ -24,7 +24,8 @@ class OutboxList:
         self, outboxes: Mapping[str, Config], options: DashboardOptions, secret: str, login_hint: str = ""
     ) -> None:
         self.sites = {
-            name: Site(config, options, secret, login_hint, name, outboxes) for name, config in outboxes.items()
+            name: Site(config, options, secret, login_hint=login_hint, name=name, outboxes=outboxes)
+            for name, config in outboxes.items()
         }
         self._root = Site(Config(), options, secret, login_hint)  # It renders pages, but never connects.
 
@@ -42,7 +43,6 @@ class OutboxList:
         try:
             if request.path or request.method not in ("GET", "HEAD"):
                 raise HttpError(404, NOT_FOUND)
-
             return self._list_outboxes(request, Fields.parse(request.query))
         except HttpError as error:
             return self._root.render(request, "error", error.status, message=error.message, detail="", is_list=True)
@@ -55,13 +55,18 @@ class OutboxList:
             try:
                 statuses[name] = site.sources.status()
             except PillarboxError as error:
-                rows.append(OutboxHealth(name, None, error))
+                rows.append(OutboxHealth(name, status=None, error=error))
 
         term = query["q"].strip()
-        search = search_outboxes({name: self.sites[name].sources for name in statuses}, term) if term else None
+        search = None
+        if term:
+            sources = {name: self.sites[name].sources for name in statuses}
+            search = search_outboxes(sources, term)
 
-        results = {name: status.result() for name, status in statuses.items()}
-        rows += [OutboxHealth(name, result.value, result.error) for name, result in results.items()]
+        for name, status in statuses.items():
+            result = status.result()
+            rows.append(OutboxHealth(name, status=result.value, error=result.error))
+
         return self._root.render(
             request,
             "outboxes",

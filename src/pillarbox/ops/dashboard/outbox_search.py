@@ -51,7 +51,9 @@ def _find_deliveries(
     search: CombinedSearch, outboxes: Mapping[str, Sources], term: str
 ) -> dict[str, Sequence[DeliveryState]]:
     filters = _parse_search(term)
-    queries = {name: [sources.find(criteria, None) for criteria in filters] for name, sources in outboxes.items()}
+    queries = {}
+    for name, sources in outboxes.items():
+        queries[name] = [sources.find(criteria, None) for criteria in filters]
 
     deliveries: dict[str, Sequence[DeliveryState]] = {}
     for name in outboxes:
@@ -80,11 +82,11 @@ def _find_deliveries(
 def _look_up_states(
     search: CombinedSearch, outboxes: Mapping[str, Sources], deliveries: Mapping[str, Sequence[DeliveryState]]
 ) -> dict[str, Sequence[DeliveryState]]:
-    queries = {
-        name: outboxes[name].consumer_states([delivery.event.event_id for delivery in found])
-        for name, found in deliveries.items()
-        if found
-    }
+    queries = {}
+    for name, found in deliveries.items():
+        if found:
+            event_ids = [delivery.event.event_id for delivery in found]
+            queries[name] = outboxes[name].consumer_states(event_ids)
 
     with_states: dict[str, Sequence[DeliveryState]] = {}
     for name, by_inbox in queries.items():
@@ -101,9 +103,11 @@ def _look_up_states(
 def _find_failures(search: CombinedSearch, outboxes: Mapping[str, Sources], term: str) -> None:
     """Search each inbox once. It can have failed events that are in no outbox, such as another producer's."""
     criteria = EventFilter(search_term=term)
-    readers = {
-        inbox.name: (name, inbox) for name, sources in outboxes.items() for inbox in sources.own_inboxes.values()
-    }
+    readers = {}
+    for name, sources in outboxes.items():
+        for inbox in sources.own_inboxes.values():
+            readers[inbox.name] = (name, inbox)
+
     queries = [(name, inbox, outboxes[name].find_in_inbox(inbox, criteria)) for name, inbox in readers.values()]
 
     for name, inbox, query in queries:

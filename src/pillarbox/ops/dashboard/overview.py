@@ -14,7 +14,7 @@ from pillarbox.ops.queries.snapshot import Facts, Finding
 from pillarbox.ops.status.monitor import Status
 
 _MINUTE: Final = timedelta(minutes=1)
-_CAUSES_BLOCKING_ALL_DESTINATIONS: Final = {*("no-relay", "broker-unavailable", "lock", "crash-loop", "relay-stalled")}
+_CAUSES_BLOCKING_ALL_DESTINATIONS: Final = {"no-relay", "broker-unavailable", "lock", "crash-loop", "relay-stalled"}
 _CAUSES_BLOCKING_ONE_DESTINATION: Final = {
     "destination-missing",
     "too-few-replicas",
@@ -103,39 +103,52 @@ def build_history(status: Status) -> History:
 
     handled, failed = _count_handler_outcomes(facts)
     problem_since = next((finding.since for finding in status.findings if finding.since), None)
-    minute_count = min(60, max(5, int(max(map(facts.age, [*stats_by_minute, *handled, problem_since])) // 60) + 1))
-    minutes = [facts.now.replace(second=0, microsecond=0) - ago * _MINUTE for ago in range(minute_count, -1, -1)]
+    history_seconds = max(facts.age(at) for at in [*stats_by_minute, *handled, problem_since])
+    minute_count = min(60, max(5, int(history_seconds // 60) + 1))
+
+    current_minute = facts.now.replace(second=0, microsecond=0)
+    minutes = [current_minute - ago * _MINUTE for ago in range(minute_count, -1, -1)]
     seconds_ago = [max(0.0, facts.age(minute + _MINUTE)) for minute in minutes]
     span_seconds = facts.age(minutes[1])
 
     def build_graph(by_minute: Sequence[float], current: float) -> Graph:
         values = [*by_minute[:-1], current]
         top = max(*values, 1)
-        pairs = zip(seconds_ago, values, strict=True)
-        points = " ".join(f"{100 - 100 * ago / span_seconds:.1f},{100 - 100 * value / top:.1f}" for ago, value in pairs)
-        return Graph(current, max(*by_minute, current), points)
+
+        points = []
+        for ago, value in zip(seconds_ago, values, strict=True):
+            x = 100 - 100 * ago / span_seconds
+            y = 100 - 100 * value / top
+            points.append(f"{x:.1f},{y:.1f}")
+
+        return Graph(value=current, peak=max(*by_minute, current), points=" ".join(points))
 
     def build_counter_graph(counts: Counter[datetime]) -> Graph:
         by_minute = [counts[minute] for minute in minutes]
         # The current minute is incomplete, so the line ends at the recent rate.
         points = build_graph(by_minute, 60 * _current_rate(counts, facts.now)).points
-        return Graph(sum(by_minute), max(by_minute), points)
+        return Graph(value=sum(by_minute), peak=max(by_minute), points=points)
 
     oldest_age = facts.relay_counts.oldest_age or 0.0
     # No statistics are written while no relay runs. To fill such gaps, take the event that is the oldest now, and
     # compute how old it was in each earlier minute.
-    ages = [
-        max([0.0, oldest_age - ago, *(row.oldest_age for row in stats_by_minute[minute])])
-        for minute, ago in zip(minutes, seconds_ago, strict=True)
-    ]
-    waiting = [sum(row.waiting for row in stats_by_minute[minute]) for minute in minutes]
+    ages = []
+    waiting = []
+    for minute, ago in zip(minutes, seconds_ago, strict=True):
+        rows = stats_by_minute[minute]
+        recorded_ages = [row.oldest_age for row in rows]
+        ages.append(max([0.0, oldest_age - ago, *recorded_ages]))
+        waiting.append(sum(row.waiting for row in rows))
+
     problem_age = facts.age(problem_since)
+    problem_x = None
+    if problem_since and 0 <= problem_age <= span_seconds:
+        problem_x = 100 - 100 * problem_age / span_seconds
+
     return History(
-        minute_count,
-        problem_since,
-        problem_x=100 - 100 * problem_age / span_seconds
-        if problem_since and 0 <= problem_age <= span_seconds
-        else None,
+        minutes=minute_count,
+        problem_since=problem_since,
+        problem_x=problem_x,
         oldest=build_graph(ages, oldest_age),
         unsent=build_graph(waiting, facts.relay_counts.waiting or 0),
         sent=build_counter_graph(sent),
@@ -162,12 +175,14 @@ def _count_handler_outcomes(facts: Facts) -> tuple[Counter[datetime], Counter[da
     """Return the applied events and the failed attempts of all consumers, by minute."""
     handled = Counter[datetime]()
     failed = Counter[datetime]()
-    for beat in {beat.instance: beat for consumer in facts.consumers for beat in consumer.heartbeats}.values():
+    beat_by_instance = {beat.instance: beat for consumer in facts.consumers for beat in consumer.heartbeats}
+    for beat in beat_by_instance.values():
         for row in beat.report.history:
             # Round to the nearest minute, because the process's clock may differ from the database's.
             middle = facts.now - timedelta(seconds=max(0.0, beat.age + row.age - 30))
-            handled[middle.replace(second=0, microsecond=0)] += row.handled
-            failed[middle.replace(second=0, microsecond=0)] += row.failed
+            minute = middle.replace(second=0, microsecond=0)
+            handled[minute] += row.handled
+            failed[minute] += row.failed
 
     return handled, failed
 
@@ -188,22 +203,33 @@ def build_destination_rows(status: Status) -> list[DestinationRow]:
     dead_groups = [group for group in facts.failures if group.state == "DEAD"]
     # The failed event is a dead letter ("dead") or will be retried ("backoff").
     holds = [hold for hold in facts.holds if hold.mode in ("dead", "backoff")]
+
     # If there are many dead letters, the groups cover only the newest ones. Scale their sizes up to the real total.
-    scale = max(1.0, facts.count("DEAD") / max(1, sum(group.events for group in dead_groups)))
-    names = {*backlogs, *(group.destination for group in dead_groups), *(row.destination for row in facts.stats)} - {""}
-    rows = [
-        DestinationRow(
+    grouped_dead = sum(group.events for group in dead_groups)
+    scale = max(1.0, facts.count("DEAD") / max(1, grouped_dead))
+
+    names = set(backlogs)
+    names.update(group.destination for group in dead_groups)
+    names.update(row.destination for row in facts.stats)
+    names.discard("")
+
+    rows = []
+    for name in names:
+        backlog = backlogs.get(name)
+        stats = [row for row in facts.stats if row.destination == name]
+        dead = sum(group.events for group in dead_groups if group.destination == name)
+        destination = DestinationRow(
             name,
             stopped=find_blocker(status.findings, name) is not None,
-            waiting=backlogs[name].waiting if name in backlogs else 0,
-            oldest=backlogs[name].oldest_age if name in backlogs else None,
-            sent=sum(row.sent for row in facts.stats if row.destination == name),
-            is_publishing=any(row.sent and facts.age(row.at) < 120 for row in facts.stats if row.destination == name),
+            waiting=backlog.waiting if backlog else 0,
+            oldest=backlog.oldest_age if backlog else None,
+            sent=sum(row.sent for row in stats),
+            is_publishing=any(row.sent and facts.age(row.at) < 120 for row in stats),
             held=sum(hold.keys for hold in holds if hold.destination == name),
-            dead=round(scale * sum(group.events for group in dead_groups if group.destination == name)),
+            dead=round(scale * dead),
         )
-        for name in names
-    ]
+        rows.append(destination)
+
     # Waits are rounded down to 5 seconds, so that destinations with similar waits stay in alphabetical order.
     return sorted(rows, key=lambda row: (-((row.oldest or 0) // 5), row.name))[:50]
 
@@ -212,9 +238,16 @@ def build_consumer_rows(inboxes: Sequence[InboxFacts], facts: Facts | None) -> l
     """Return one row for each consumer and source. `facts` is None if the outbox cannot be read."""
     latest_applied = {name: latest for inbox in inboxes for name, latest in inbox.latest_applied.items()}
     in_doubt = Counter(effect.consumer for inbox in inboxes for effect in inbox.in_doubt)
+
     states = facts.all_consumers if facts else []
     # Some consumers are known only from their inbox records.
     others = sorted({*latest_applied, *in_doubt} - {state.name for state in states})
     states += [ConsumerFacts(name, source=name) for name in others]
-    # Count a consumer's effects only once, although it may have several rows.
-    return [ConsumerRow(state, latest_applied.get(state.name), in_doubt.pop(state.name, 0)) for state in states]
+
+    rows = []
+    for state in states:
+        # Count a consumer's effects only once, although it may have several rows.
+        effects = in_doubt.pop(state.name, 0)
+        rows.append(ConsumerRow(state, latest_applied=latest_applied.get(state.name), in_doubt=effects))
+
+    return rows

@@ -15,13 +15,25 @@ from pillarbox.support.text.i18n import gettext, ngettext
 _CAUSES_BY_STAGE: Final = {
     "relays": {"no-relay", "relay-stalled", "crash-loop", "backlog", "wrong-broker", "debezium-unconfirmed"},
     "broker": {
-        *("broker-unavailable", "broker-changed", "destination-missing", "destination-rejects", "too-few-replicas"),
-        *("destination-unconsumed", "queue-discards", "queue-unordered"),
+        "broker-unavailable",
+        "broker-changed",
+        "destination-missing",
+        "destination-rejects",
+        "too-few-replicas",
+        "destination-unconsumed",
+        "queue-discards",
+        "queue-unordered",
     },
     "consumers": {"consumer-down", "consumer-shared", "consumer-behind", "consumer-missed-events", "consumer-paused"},
     "handlers": {
-        *("handler-stuck", "effects-in-doubt", "consumer-failing", "consumer-retries"),
-        *("consumer-dead-letters", "consumer-held-keys", "consumer-parked-limit", "consumer-drops-events"),
+        "handler-stuck",
+        "effects-in-doubt",
+        "consumer-failing",
+        "consumer-retries",
+        "consumer-dead-letters",
+        "consumer-held-keys",
+        "consumer-parked-limit",
+        "consumer-drops-events",
     },
 }
 _STAGE_BY_CAUSE: Final = {cause: stage for stage, causes in _CAUSES_BY_STAGE.items() for cause in causes}
@@ -53,43 +65,68 @@ class Stage:
 def count_consumers_with_problems(status: Status) -> int:
     """Count the consumers that are the subject of a warning or a critical finding."""
     causes = {*_CAUSES_BY_STAGE["consumers"], *_CAUSES_BY_STAGE["handlers"], "queue-discards", "queue-unordered"}
-    subjects = {each.subject for each in status.findings if each.cause in causes and each.severity != "notice"}
+    subjects = set()
+    for finding in status.findings:
+        if finding.cause in causes and finding.severity != "notice":
+            subjects.add(finding.subject)
+
     names = {consumer.name for consumer in status.facts.all_consumers}
-    return len(subjects & (names | {effects.consumer for effects in status.facts.effects_in_doubt}))
+    names.update(effects.consumer for effects in status.facts.effects_in_doubt)
+    return len(subjects & names)
 
 
 def build_pipeline(status: Status) -> list[Stage]:
+    severities: dict[str, str] = {}
+    for finding in status.findings:  # The worst finding comes first.
+        stage = _STAGE_BY_CAUSE.get(finding.cause, "outbox")
+        severities.setdefault(stage, finding.severity)
+
+    stages = []
+    if status.facts.has_outbox:
+        stages += _build_producer_stages(status, severities)
+    stages.append(_build_broker_stage(status, severities))
+    stages.append(_build_consumers_stage(status.facts, severities))
+    stages.append(_build_handlers_stage(status.facts, severities))
+    return stages
+
+
+def _build_producer_stages(status: Status, severities: Mapping[str, str]) -> list[Stage]:
     facts = status.facts
-    findings = status.findings
-    severities = {_STAGE_BY_CAUSE.get(finding.cause, "outbox"): finding.severity for finding in reversed(findings)}
-    by_name = {consumer.name: consumer for consumer in facts.consumers}
-    lags = [consumer.in_broker for consumer in facts.consumers if consumer.in_broker is not None]
-    lags += [finding.events or 0 for finding in findings if finding.cause == "destination-unconsumed"]
-    instances = [consumer.instances for consumer in by_name.values() if consumer.instances is not None]
-    is_unread = any(finding.events and finding.cause in _CAUSES_THAT_LEAVE_EVENTS_IN_BROKER for finding in findings)
-    relays = None if facts.active_relay_count is None else _running(facts.active_relay_count)
-    added = None if "rate" in facts.read_errors else _format_traffic(facts.write_rate, facts.added_last_hour)
-    producer = [
-        Stage(gettext("Application"), added),
-        Stage(
-            gettext("Outbox"),
-            _waiting(facts.relay_counts.waiting or 0) if facts.backlog else None,
-            severities.get("outbox", ""),
-            is_waiting=bool(findings) and (facts.relay_counts.oldest_age or 0.0) > LATE_SECONDS,
-        ),
-        Stage(gettext("Relays"), "Debezium" if facts.mode == "debezium" else relays, severities.get("relays", "")),
-    ]
+    added = None
+    if "rate" not in facts.read_errors:
+        added = _format_traffic(facts.write_rate, facts.added_last_hour)
+
+    waiting = _waiting(facts.relay_counts.waiting or 0) if facts.backlog else None
+    is_late = bool(status.findings) and (facts.relay_counts.oldest_age or 0.0) > LATE_SECONDS
+
+    relays = None
+    if facts.mode == "debezium":
+        relays = "Debezium"
+    elif facts.active_relay_count is not None:
+        relays = _running(facts.active_relay_count)
+
     return [
-        *(producer if facts.has_outbox else ()),
-        Stage(
-            gettext("Broker"),
-            _waiting(sum(lags)) if lags else None,
-            severities.get("broker", ""),
-            is_waiting=is_unread and any(lags),
-        ),
-        Stage(gettext("Consumers"), _running(sum(instances)) if instances else None, severities.get("consumers", "")),
-        _build_handlers_stage(facts, severities),
+        Stage(gettext("Application"), added),
+        Stage(gettext("Outbox"), waiting, severities.get("outbox", ""), is_waiting=is_late),
+        Stage(gettext("Relays"), relays, severities.get("relays", "")),
     ]
+
+
+def _build_broker_stage(status: Status, severities: Mapping[str, str]) -> Stage:
+    findings = status.findings
+    lags = [consumer.in_broker for consumer in status.facts.consumers if consumer.in_broker is not None]
+    lags += [finding.events or 0 for finding in findings if finding.cause == "destination-unconsumed"]
+    waiting = _waiting(sum(lags)) if lags else None
+
+    is_unread = any(finding.events and finding.cause in _CAUSES_THAT_LEAVE_EVENTS_IN_BROKER for finding in findings)
+    return Stage(gettext("Broker"), waiting, severities.get("broker", ""), is_waiting=is_unread and any(lags))
+
+
+def _build_consumers_stage(facts: Facts, severities: Mapping[str, str]) -> Stage:
+    by_name = {consumer.name: consumer for consumer in facts.consumers}
+    instances = [consumer.instances for consumer in by_name.values() if consumer.instances is not None]
+    running = _running(sum(instances)) if instances else None
+    return Stage(gettext("Consumers"), running, severities.get("consumers", ""))
 
 
 def _build_handlers_stage(facts: Facts, severities: Mapping[str, str]) -> Stage:
@@ -103,7 +140,11 @@ def _build_handlers_stage(facts: Facts, severities: Mapping[str, str]) -> Stage:
         return Stage(label, _waiting(waiting), severity, is_waiting=True)
 
     has_heartbeats = any(consumer.heartbeats for consumer in facts.consumers)
-    return Stage(label, _format_traffic(*measure_handled(facts)) if has_heartbeats else None, severity)
+    if not has_heartbeats:
+        return Stage(label, None, severity)
+
+    rate, in_last_hour = measure_handled(facts)
+    return Stage(label, _format_traffic(rate, in_last_hour), severity)
 
 
 def _waiting(events: int) -> str:
@@ -115,8 +156,9 @@ def _running(processes: int) -> str:
 
 
 def _format_traffic(rate: float, in_last_hour: int | None) -> str:
-    """A quiet site learns more from a total than from a rate."""
+    """Format the rate. Below one event per second, format the last hour's total, which is more informative."""
     if rate < 1 and in_last_hour is not None:
         return gettext("{count:,} in the last hour", count=in_last_hour)
+
     number = f"{rate:.1f}" if 0 < rate < 10 else f"{rate:,.0f}"
     return gettext("{rate} per second", rate=number)

@@ -78,28 +78,45 @@ def preview_failures(
     scanned = islice(iter_failed_rows(connection, selection), _MAX_ROWS_SCANNED)
     matches = (row for row in scanned if row.destination.name == destination and reason in ("", reason_id(row.error)))
     rows = list(islice(matches, MAX_DELIVERIES))
+
     held = holds.read_held_rows(connection, map(ordering_key_of, rows), MAX_HELD_COUNTED)
     content = events.read_content(connection, rows[0].id) if rows else None
     held_keys = len({key for key, _ in held})
     examples = [from_outbox_row(row) for row in rows[:MAX_EXAMPLES]]
-    return FailurePreview(RelayFailureSnapshot.of(connection, rows), examples, content, len(held), held_keys)
+    return FailurePreview(
+        snapshot=RelayFailureSnapshot.of(connection, rows),
+        examples=examples,
+        content=content,
+        held_events=len(held),
+        held_keys=held_keys,
+    )
 
 
 def _preview_for_consumer(
     connection: Connection, consumer: str, selection: FailureFilter | Sequence[str], reason: str
 ) -> FailurePreview:
     scanned = consumer_failures.iter_failed_rows(connection, consumer, selection)  # A consumer limits their number.
-    rows = list(islice((row for row in scanned if reason in ("", reason_id(row.error))), MAX_DELIVERIES))
+    matches = (row for row in scanned if reason in ("", reason_id(row.error)))
+    rows = list(islice(matches, MAX_DELIVERIES))
     held = consumer_failures.count_held(connection, consumer, [row.key_hash for row in rows])
+
     content = None
     traceback = ""
-    if rows and (message := consumer_failures.read_message(connection, consumer, rows[0].event_id)):
+    message = consumer_failures.read_message(connection, consumer, rows[0].event_id) if rows else None
+    if message:
         shown = message.payload[:_PAYLOAD_PREVIEW_BYTES]
         content = events.EventContent(message.content_type, message.headers, len(message.payload), shown)
         traceback = "".join(consumer_failures.read_tracebacks(connection, consumer, [message.event_id]).values())
 
     examples = [from_parked_row(row) for row in rows[:MAX_EXAMPLES]]
-    return FailurePreview(ConsumerSnapshot.of(consumer, rows), examples, content, sum(held), len(held), traceback)
+    return FailurePreview(
+        snapshot=ConsumerSnapshot.of(consumer, rows),
+        examples=examples,
+        content=content,
+        held_events=sum(held),
+        held_keys=len(held),
+        traceback=traceback,
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,6 +145,7 @@ def preview_orphans(transactions: Transactions) -> list[DeliveryState]:
     known_orphans = transactions.read(find_known_orphans)
     deadline = time.monotonic() + _SEARCH_TIMEOUT
     row_ids = range(known_orphans.first_id, known_orphans.last_id + 1) if known_orphans else range(0)
+
     orphans: list[DeliveryState] = []
     for _, batch in events.scan_oldest_first(transactions, row_ids, find_orphans_in_window):
         orphans += sorted(batch)

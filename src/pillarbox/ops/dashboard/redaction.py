@@ -51,10 +51,18 @@ def make_printable(text: str) -> str:
     >>> print(make_printable("gpj.\u202eexe\x1b"))
     gpj.\u202eexe\x1b
     """
-    text = text if len(text) <= _MAX_TEXT_LENGTH else f"{text[:_MAX_TEXT_LENGTH]}…"
+    if len(text) > _MAX_TEXT_LENGTH:
+        text = f"{text[:_MAX_TEXT_LENGTH]}…"
     if text.isprintable():
         return text
-    return "".join(char if char.isprintable() or char in _ALLOWED_WHITESPACE else ascii(char)[1:-1] for char in text)
+
+    parts = []
+    for char in text:
+        if char.isprintable() or char in _ALLOWED_WHITESPACE:
+            parts.append(char)
+        else:
+            parts.append(ascii(char)[1:-1])  # The escape sequence, without quotes.
+    return "".join(parts)
 
 
 def mask_json(data: bytes | str, extra_names: Sequence[str] = ()) -> str | None:
@@ -85,18 +93,21 @@ def _mask_value(value: object, sensitive: Sequence[str]) -> object:
     if isinstance(value, dict):
         # In a pair such as {"name": "token", "value": "abc"}, the "name" or "key" tells whether "value" is sensitive.
         pair_name = f"{value.get('name', '')} {value.get('key', '')}"
-        return {
-            name: MASK
-            if _is_sensitive(name + pair_name if name == "value" else name, sensitive)
-            else _mask_value(child, sensitive)
-            for name, child in value.items()
-        }
+        masked: dict[str, object] = {}
+        for name, child in value.items():
+            full_name = name + pair_name if name == "value" else name
+            if _is_sensitive(full_name, sensitive):
+                masked[name] = MASK
+            else:
+                masked[name] = _mask_value(child, sensitive)
+        return masked
 
     if isinstance(value, list):
         return [_mask_value(child, sensitive) for child in value]
 
     if isinstance(value, str):  # a string can itself contain fields, as JSON, XML or a query string
-        value = value if len(value) <= _MAX_VALUE_LENGTH else f"{mask_text(value)[:_MAX_VALUE_LENGTH]}…"
+        if len(value) > _MAX_VALUE_LENGTH:
+            value = f"{mask_text(value)[:_MAX_VALUE_LENGTH]}…"
         has_secret = any(_is_sensitive(name, sensitive) for name in _EMBEDDED_FIELD_NAME.findall(value))
         return MASK if has_secret else mask_text(value)
 
@@ -114,10 +125,16 @@ def _normalize(name: str) -> str:
 
 def redact_for(user: User | None, options: DashboardOptions, context: dict[str, Any]) -> dict[str, Any]:
     """Hide the payloads unless `options.payloads` lets this user see them. This is called for every template."""
-    allowed = user is not None and (
-        options.payloads == "everybody" or (options.payloads == "operators" and user.is_operator)
-    )
-    return {**(context if allowed else _redact(context)), "payloads_visible": allowed}
+    if user is None:
+        allowed = False
+    elif options.payloads == "operators":
+        allowed = user.is_operator
+    else:
+        allowed = options.payloads == "everybody"
+
+    if not allowed:
+        context = _redact(context)
+    return {**context, "payloads_visible": allowed}
 
 
 def _redact(value: Any) -> Any:
@@ -133,7 +150,8 @@ def _redact(value: Any) -> Any:
         case FailureSummary(consumer=str()):
             return value._replace(error=_hide_message(value.error))
         case HeldKey(consumer=str()):
-            return value._replace(reason=value.reason and _hide_message(value.reason))
+            reason = _hide_message(value.reason) if value.reason else value.reason
+            return value._replace(reason=reason)
         case FailurePreview() | ConsumerRecord():
             return replace(_redact_children(value), traceback="")
         case ConsumerReasons():
@@ -143,9 +161,9 @@ def _redact(value: Any) -> Any:
         case DeliveryState():
             return value._replace(consumer_errors=())
         case EffectRow() | ConsumerState():
-            return value._replace(error=value.error and _hide_message(value.error))
+            return value._replace(error=_hide_optional_message(value.error))
         case EffectDetails():
-            return value._replace(error=value.error and _hide_message(value.error), answer=None, refusal=None)
+            return value._replace(error=_hide_optional_message(value.error), answer=None, refusal=None)
         case ParkedFacts():
             return replace(value, errors={state: _hide_message(error) for state, error in value.errors.items()})
         case Finding() if value.cause in CAUSES_QUOTING_HANDLERS:
@@ -162,7 +180,8 @@ def _redact_children(value: Any) -> Any:
     if type(value) is dict:
         return {key: _redact(child) for key, child in value.items()}
     if isinstance(value, (list, tuple)):
-        return getattr(value, "_make", type(value))(map(_redact, value))  # A named tuple is built with `_make`.
+        build = getattr(value, "_make", type(value))  # A named tuple is built with `_make`.
+        return build(map(_redact, value))
     if is_dataclass(value) and not isinstance(value, type):
         return replace(value, **{field.name: _redact(getattr(value, field.name)) for field in fields(value)})
     return value
@@ -170,7 +189,15 @@ def _redact_children(value: Any) -> Any:
 
 def _hide_message(error: str) -> str:
     """Keep only the exception's class and Pillarbox's error code."""
-    prefix = _ERROR_PREFIX.match(error)
-    if prefix and prefix[0] == error:
+    match = _ERROR_PREFIX.match(error)
+    if match is None:
+        return "(message hidden)"
+
+    prefix = match[0]
+    if prefix == error:
         return error
-    return f"{prefix[0] if prefix else ''} (message hidden)".lstrip()
+    return f"{prefix} (message hidden)"
+
+
+def _hide_optional_message(error: str | None) -> str | None:
+    return _hide_message(error) if error else error

@@ -48,11 +48,15 @@ def render(screen: str, language: str, /, **context: Any) -> str:
 @cache
 def static_files() -> dict[str, Response]:
     """Return the static files by name. Links to them include a content hash, so browsers can cache them for a year."""
-    return {
-        path.name: Response(200, path.read_bytes(), {"Content-Type": content_type, "Cache-Control": "max-age=31536000"})
-        for path in files(__package__).joinpath("static").iterdir()
-        if (content_type := _CONTENT_TYPES.get(path.name.rpartition(".")[2]))
-    }
+    responses = {}
+    for path in files(__package__).joinpath("static").iterdir():
+        _, _, extension = path.name.rpartition(".")
+        content_type = _CONTENT_TYPES.get(extension)
+        if content_type:
+            headers = {"Content-Type": content_type, "Cache-Control": "max-age=31536000"}
+            responses[path.name] = Response(200, path.read_bytes(), headers)
+
+    return responses
 
 
 @cache
@@ -68,6 +72,7 @@ def _environment(language: str) -> Environment:
         lstrip_blocks=True,
         auto_reload=False,
     )
+
     environment.install_gettext_callables(translator.gettext, translator.ngettext)  # type: ignore[attr-defined]
     environment.filters.update(
         translate=translator.translate,
@@ -80,10 +85,12 @@ def _environment(language: str) -> Environment:
         format_ranges=format_ranges,
     )
     environment.tests["event_id"] = _is_event_id
+
+    static_content = b"".join(file.body for _, file in sorted(static_files().items()))
     environment.globals.update(
         language=language,
         link=lambda screen, query={}, /, **overrides: escape(link(screen, **{**query, **overrides})),
-        version=hashlib.sha256(b"".join(file.body for _, file in sorted(static_files().items()))).hexdigest()[:8],
+        version=hashlib.sha256(static_content).hexdigest()[:8],
         runbook=cache(partial(_render_runbook, translator)),
         find_blocker=find_blocker,
         count_consumers_with_problems=count_consumers_with_problems,
@@ -101,7 +108,9 @@ def _environment(language: str) -> Environment:
 
 
 def _finalize(value: object) -> object:
-    return make_printable(value) if isinstance(value, str) and not isinstance(value, Markup) else value
+    if isinstance(value, str) and not isinstance(value, Markup):
+        return make_printable(value)
+    return value
 
 
 def _is_event_id(text: str) -> bool:
@@ -120,7 +129,8 @@ def _extract_trace_id(headers: str | None) -> str | None:
 
 def _format_time(timestamp: datetime, exact: bool = False) -> Markup:
     """Format a time in UTC. In the browser, page.js adds the reader's local time."""
-    iso = timestamp.astimezone(UTC).replace(tzinfo=None).isoformat(timespec="milliseconds" if exact else "seconds")
+    precision = "milliseconds" if exact else "seconds"
+    iso = timestamp.astimezone(UTC).replace(tzinfo=None).isoformat(timespec=precision)
     return Markup('<time datetime="{}Z">{} <small>UTC</small></time>').format(iso, iso.replace("T", " "))
 
 
@@ -128,8 +138,14 @@ def _render_runbook(translator: Translator, name: str) -> tuple[str, Markup] | N
     """Return a runbook's title and body, or None if it does not exist. References to other runbooks become links."""
     if name not in runbooks():
         return None
-    text = translator.translations.gettext(english := runbook(name))
+
+    english = runbook(name)
+    text = translator.translations.gettext(english)
     title, _, body = text.partition("\n")
+
     body = re.sub(r"`pillarbox runbook ([a-z-]+)`", r"[\1](./runbook?name=\1)", body)
     html = MarkdownIt("commonmark", {"html": False}).render(body)
-    return title.lstrip("# "), Markup(html if text != english else f'<div lang="en">{html}</div>')
+    if text == english:
+        html = f'<div lang="en">{html}</div>'
+
+    return title.lstrip("# "), Markup(html)

@@ -53,14 +53,17 @@ def events(sources: Sources, query: Fields) -> Context:
         since=_parse_time(query["since"]),
         until=_parse_time(query["until"]),
     )
+
     result = sources.find(criteria, before).result()
     # Without criteria, the screen refreshes itself. It must not scan the parked events each time.
     inboxes = () if query["before"] or criteria == EventFilter() else sources.systems.inboxes
+
     deliveries = result.value.deliveries if result.value else ()
     event_ids = [delivery.event.event_id for delivery in deliveries]
     lookups = _wait_for_results(sources.consumer_states(event_ids)) if deliveries else {}
     states = [row for found in lookups.values() for row in found.value or ()]
     complete = all(found.value is not None for found in lookups.values())
+
     return {
         "result": result,
         "lookups": lookups,
@@ -99,10 +102,13 @@ def waiting(sources: Sources, query: Fields) -> Context:
     key = query.get("key")
     list_holds = partial(holds.list_holds, destination=None, limit=25, key=key)
     no_holds = holds.HeldPage([], 0)
+    if key is None:
+        held = sources.outbox("held", list_holds, no_holds)
+    else:
+        held = sources.search(("held", key), list_holds, no_holds)
+
     queries: dict[str, CachedQuery[Any]] = {
-        "held": sources.outbox("held", list_holds, no_holds)
-        if key is None
-        else sources.search(("held", key), list_holds, no_holds),
+        "held": held,
         "scheduled": sources.outbox("scheduled", previews.list_scheduled, []),
         "status": sources.status(),
     }
@@ -114,6 +120,7 @@ def consumers(sources: Sources, query: Fields) -> Context:
     status_query = sources.status()  # start this first, so that it runs in parallel with the inbox queries
     inboxes = _wait_for_results(sources.inboxes())
     status = status_query.result()
+
     facts = status.value.facts if status.value else None
     rows = overview.build_consumer_rows([inbox.value for inbox in inboxes.values() if inbox.value], facts)
     return {

@@ -68,7 +68,9 @@ class Site:
     ) -> None:
         self._name = name
         self._other_outboxes = {key: other for key, other in (outboxes or {}).items() if other != config}
-        self._config, self._options, self._signer = config, options, TicketSigner(secret)
+        self._config = config
+        self._options = options
+        self._signer = TicketSigner(secret)
         self._login_hint = login_hint or gettext("Log in to the application, then open this page again.")
         self._lock = threading.Lock()
         self._sources: Sources | None = None
@@ -77,7 +79,8 @@ class Site:
     def sources(self) -> Sources:
         """The data sources. They are created on first use, so that forked server workers do not share connections."""
         with self._lock:
-            self._sources = self._sources or Sources(self._config, self._options, self._other_outboxes)
+            if self._sources is None:
+                self._sources = Sources(self._config, self._options, self._other_outboxes)
             return self._sources
 
     def close(self) -> None:
@@ -107,21 +110,37 @@ class Site:
         query = Fields.parse(request.query)
         if request.method == "POST" and name in ACTIONS:
             return self._perform_action(request, user, name, query)
-        if not is_read or name not in SCREENS.keys() | ACTIONS.keys():
-            raise HttpError(404 if is_read else 405, NOT_FOUND)
-        if name == "events" and (event_id := self._as_event_id(query["q"])):
-            return redirect(link("event", id=event_id))
+        if not is_read:
+            raise HttpError(405, NOT_FOUND)
+        if name not in SCREENS and name not in ACTIONS:
+            raise HttpError(404, NOT_FOUND)
 
-        banners = {field: query.pop(field) for field in _BANNER_FIELDS if field in query}
+        if name == "events":
+            event_id = self._as_event_id(query["q"])
+            if event_id:
+                return redirect(link("event", id=event_id))
+
+        return self._show_page(request, user, name, query)
+
+    def _show_page(self, request: Request, user: User, name: str, query: Fields) -> Response:
+        """Render a screen, or the confirmation form of an action."""
+        banners = {}
+        for field in _BANNER_FIELDS:
+            if field in query:
+                banners[field] = query.pop(field)
+
         status_query = self.sources.status()
         context = SCREENS[name](self.sources, query) if name in SCREENS else self._preview_action(user, name, query)
         for field, action_id in banners.items():
             context[field] = self.sources.transactions.read(partial(audit.get_entry, action_id=action_id))
 
         # A banner means that an action has just cleared the cache. In that case, wait longer for the new status.
-        context.setdefault("status", status_query.result(None if banners else SHORT_WAIT_SECONDS))
+        timeout = None if banners else SHORT_WAIT_SECONDS
+        context.setdefault("status", status_query.result(timeout))
         status = context["status"].value
-        context["incidents"] = group_related(status.findings if status else context.get("findings", ()))
+        findings = status.findings if status else context.get("findings", ())
+        context["incidents"] = group_related(findings)
+
         template = name if context.get("count", 1) else "nothing"  # A count of 0: the action would affect nothing.
         return self.render(request, template, query=query, **context)
 
@@ -134,6 +153,7 @@ class Site:
             event_id = parse_event_id(search_term)
         except InvalidEventIdError:
             return None
+
         search = self.sources.find(EventFilter(event_id=event_id), None).result().value
         # `search` is None if the lookup failed or has not finished. In that case, assume that the event exists.
         may_exist = search is None or search.deliveries or self.sources.transactions.read(is_inbox_only)
@@ -144,9 +164,11 @@ class Site:
         _require_operator(user)
         action = ACTIONS[name]
         subject = link(action.screen, **{field: query[field] for field in action.subject_fields})
+
         # Each action ID can be used only once. Read the subject's next ID before building the preview. If another
         # action on this subject runs afterward, that action takes the same ID, so this outdated form will be rejected.
         action_id, previous = self.sources.transactions.read(partial(audit.next_action_id, subject=subject))
+
         preview = action.preview(self.sources, query)
         ticket = Ticket(action_id, preview.subject, preview.count, preview.data, preview.event_id)
         signed = self._signer.sign(ticket, self._name, self.sources.name, user.name, name)
@@ -158,6 +180,7 @@ class Site:
         form = _parse_form(request)
         transactions = self.sources.transactions
         ticket = self._signer.verify(form["ticket"], self._name, self.sources.name, user.name, name)
+
         by = user.name
         reason = form["reason"].strip()
         action_id = ticket.action_id
@@ -169,7 +192,7 @@ class Site:
                 400, gettext("The number you typed does not match the number of events. Nothing was changed.")
             )
 
-        entry = audit_log.Action(name, ticket.subject, by, reason, action_id, ticket.event_id)
+        entry = audit_log.Action(name, ticket.subject, by=by, reason=reason, id=action_id, event_id=ticket.event_id)
         if not audit.start_action(transactions, entry):
             self.sources.clear_cache()
             return redirect(link(action.screen, conflict=action_id))
@@ -195,6 +218,7 @@ class Site:
         options = self._options if request.user else DashboardOptions()
         context = redact_for(request.user, options, context)
         context["outbox_name"] = self._name if request.user else ""
+
         is_action = request.method == "POST" and request.path in ACTIONS
         form_url = f"./{request.path}?{request.query}" if is_action else None
         html = render_template(screen, language, user=request.user, options=options, form_url=form_url, **context)
@@ -211,8 +235,17 @@ def _parse_form(request: Request) -> Fields:
     fetch_site = request.headers.get("sec-fetch-site")
     origin = request.headers.get("origin")
     hosts = (request.headers.get("host"), request.headers.get("x-forwarded-host"))
-    if fetch_site != "same-origin" and (fetch_site or (origin and origin.partition("://")[2] not in hosts)):
+    if fetch_site:
+        is_cross_origin = fetch_site != "same-origin"
+    elif origin:
+        _, _, origin_host = origin.partition("://")
+        is_cross_origin = origin_host not in hosts
+    else:
+        is_cross_origin = False
+
+    if is_cross_origin:
         raise HttpError(403, INVALID_FORM)
     if len(request.body) > MAX_FORM_BYTES:
         raise HttpError(413, BAD_REQUEST)
+
     return Fields.parse(request.body.decode(errors="replace"))

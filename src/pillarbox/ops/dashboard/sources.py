@@ -44,7 +44,10 @@ class Sources:
     """The queries shared by all viewers. The constructor validates the URLs but does not connect."""
 
     def __init__(self, config: Config, options: DashboardOptions, other_outboxes: Mapping[str, Config]) -> None:
-        self.config, self._options, self._other_outboxes = config, options, other_outboxes
+        self.config = config
+        self._options = options
+        self._other_outboxes = other_outboxes
+
         with ExitStack() as stack:
             self.monitor = stack.enter_context(open_monitor(config, options.inboxes, other_outboxes.values()))
             outbox_systems = stack.enter_context(
@@ -55,11 +58,13 @@ class Sources:
 
         self.transactions = outbox_systems.outboxes[0].transactions
         self.name = f"{outbox_systems.inboxes[0].name} {config.table_prefix}"
+
         # Remove duplicates by name, so that the dashboard shows the same inboxes as `self.monitor` reads.
         inboxes = {inbox.name: inbox for inbox in (*outbox_systems.inboxes, *inbox_systems.inboxes)}
         self.systems = replace(outbox_systems, inboxes=tuple(inboxes.values()))
         # These are the inboxes in the outbox's database and in the options, without those of the other outboxes.
         self.own_inboxes = {inbox.name: inbox for inbox in (outbox_systems.inboxes[0], *inbox_systems.inboxes)}
+
         self._panels = QueryCache(max_running=64)  # for the queries that do not depend on user input
         # Users can start any number of searches and traces. Limit them, so that they cannot use up the connection pool.
         self._searches = QueryCache(max_running=2)
@@ -86,7 +91,10 @@ class Sources:
     def _list_consumer_inboxes(self) -> Sequence[InboxAccess]:
         """Return the inboxes, without the other outboxes' databases that have no consumer of this outbox."""
         has_other_inboxes = len(self.systems.inboxes) > len(self.own_inboxes)
-        status = self.status().result().value if has_other_inboxes else None
+        if not has_other_inboxes:
+            return self.systems.inboxes
+
+        status = self.status().result().value
         if status is None:
             return self.systems.inboxes
 
@@ -113,9 +121,9 @@ class Sources:
         return {inbox.name: self._panels.get((name, inbox.name), partial(read_checked, inbox)) for inbox in inboxes}
 
     def audit_logs(self) -> dict[str, CachedQuery[list[audit.AuditEntry]]]:
-        return {"outbox": self.outbox("log", audit.read_outbox_entries, list[audit.AuditEntry]())} | self.each_inbox(
-            "log", audit.read_inbox_entries
-        )
+        outbox_log = self.outbox("log", audit.read_outbox_entries, list[audit.AuditEntry]())
+        inbox_logs = self.each_inbox("log", audit.read_inbox_entries)
+        return {"outbox": outbox_log, **inbox_logs}
 
     def doctor(self) -> CachedQuery[doctor.Report]:
         options = doctor.Options(inbox=next(iter(self._options.inboxes), None), timeout=20.0)
@@ -139,9 +147,8 @@ class Sources:
             with open_systems(self._other_outboxes) as others:
                 outboxes = (*self.systems.outboxes, *others.outboxes)
                 systems = replace(self.systems, outboxes=outboxes, unavailable=others.unavailable)
-                return reconcile(
-                    systems, Scope(period, outboxes=(outboxes[0].name,)), examples=20, on_progress=check_deadline
-                )
+                scope = Scope(period, outboxes=(outboxes[0].name,))
+                return reconcile(systems, scope, examples=20, on_progress=check_deadline)
 
         return self._panels.get(("ghosts", detected_at), run, cache_seconds=4 * _RECONCILE_TIMEOUT)
 

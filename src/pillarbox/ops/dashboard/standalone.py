@@ -63,17 +63,20 @@ class TokenLogin:
         elif request.method == "GET" and hmac.compare_digest(token, self._token.encode()):
             response = self._start_session()
         else:
-            logged_in = time.time() < self._sessions.get(request.cookies.get("pillarbox", ""), 0.0)
-            response = await self._adapter.handle(request, self._user if logged_in else None)
+            session_id = request.cookies.get("pillarbox", "")
+            logged_in = time.time() < self._sessions.get(session_id, 0.0)
+            user = self._user if logged_in else None
+            response = await self._adapter.handle(request, user)
 
         await response(scope, receive, send)
 
     def _start_session(self) -> responses.Response:
         session_id = secrets.token_urlsafe(32)
-        self._sessions = dict(
-            [*self._sessions.items(), (session_id, time.time() + self._session_seconds)][-_MAX_SESSIONS:]
-        )
+        expires_at = time.time() + self._session_seconds
+        sessions = [*self._sessions.items(), (session_id, expires_at)]
+        self._sessions = dict(sessions[-_MAX_SESSIONS:])
         self._issue_token()
+
         response = to_starlette(redirect(f"{self._root}/"))
         response.set_cookie("pillarbox", session_id, path=self._root, httponly=True, samesite="lax")
         return response
@@ -113,7 +116,8 @@ def serving(
             site.sources.status()  # raises configuration errors now instead of on the first request
 
         bound = ListenAddress(address.host, listener.getsockname()[1])
-        with running(TokenLogin(site, user, lambda path: announce(f"http://{bound}{path}"), session_seconds), listener):
+        app = TokenLogin(site, user, lambda path: announce(f"http://{bound}{path}"), session_seconds)
+        with running(app, listener):
             yield
 
 
@@ -121,9 +125,17 @@ def serving(
 def running(app: ASGIApp, listener: socket.socket) -> Iterator[None]:
     """Run the server in a thread. The access log is disabled, because it would contain tokens and search terms."""
     settings = uvicorn.Config(
-        app, lifespan="off", ws="none", log_config=None, log_level="warning", access_log=False, server_header=False,
-        proxy_headers=False, timeout_graceful_shutdown=10,
-    )  # fmt: skip
+        app,
+        lifespan="off",
+        ws="none",
+        log_config=None,
+        log_level="warning",
+        access_log=False,
+        server_header=False,
+        proxy_headers=False,
+        timeout_graceful_shutdown=10,
+    )
+
     server = uvicorn.Server(settings)
     thread = create_thread(target=server.run, args=([listener],), name="pillarbox-dashboard", daemon=True)
     thread.start()
@@ -140,6 +152,7 @@ def _listen(address: ListenAddress) -> socket.socket:
         listener = socket.create_server((address.host, address.port), family=family)
     except OSError as error:
         raise ListenError(f"Cannot listen on {address}: {error.strerror or error}.") from error
+
     # Nagle's algorithm would delay a response's body by 40 ms, until the client acknowledges the headers.
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return listener

@@ -24,9 +24,15 @@ def preferred_language(accept_language: str) -> str:
     >>> preferred_language("de, en;q=0.5, zh-TW;q=0.8"), preferred_language("fr")
     ('zh', 'en')
     """
-    accepted = _ACCEPTED_LANGUAGE.findall(accept_language[:200])
-    choices = [(str(code).lower(), float(weight or 1)) for code, weight in accepted]
-    return max([("en", 0.0), *choices], key=lambda choice: choice[1])[0]
+    best_language = "en"
+    best_weight = 0.0
+    for code, quality in _ACCEPTED_LANGUAGE.findall(accept_language[:200]):
+        weight = float(quality or 1)
+        if weight > best_weight:
+            best_language = code.lower()
+            best_weight = weight
+
+    return best_language
 
 
 class Translator:
@@ -54,8 +60,13 @@ class Translator:
         translatable = isinstance(text, TranslatableText)
         if isinstance(text, TranslatableText):
             text = translate(text, self.translations)
-        html = _escape_with_code_spans(text if len(text) <= max_length else f"{text[:max_length]}…")
-        return Markup(html if translatable or self.language == "en" else f'<span lang="en">{html}</span>')
+        if len(text) > max_length:
+            text = f"{text[:max_length]}…"
+
+        html = _escape_with_code_spans(text)
+        if not translatable and self.language != "en":
+            html = f'<span lang="en">{html}</span>'
+        return Markup(html)
 
     def duration(self, seconds: float) -> Markup:
         """Format a duration in its two largest units."""
@@ -64,9 +75,8 @@ class Translator:
             return self.gettext("{milliseconds} ms", milliseconds=int(seconds * 1000))
 
         if whole_seconds < 60:
-            return self.gettext(
-                "{seconds} s", seconds=Markup(f"{max(0.0, seconds):.1f}") if seconds < 10 else whole_seconds
-            )
+            shown = Markup(f"{max(0.0, seconds):.1f}") if seconds < 10 else whole_seconds
+            return self.gettext("{seconds} s", seconds=shown)
 
         if whole_seconds < 3_600:
             return self.gettext("{minutes} min {seconds} s", minutes=whole_seconds // 60, seconds=whole_seconds % 60)
@@ -84,11 +94,14 @@ def _format_html(template: str, arguments: dict[str, object]) -> Markup:
         value = arguments[placeholder[1]]
         if isinstance(value, int):
             return f"{value:,}"
-        return value if isinstance(value, Markup) else Markup("<bdi>{}</bdi>").format(make_printable(str(value)))
+        if isinstance(value, Markup):
+            return value
+        return Markup("<bdi>{}</bdi>").format(make_printable(str(value)))
 
     return Markup(_PLACEHOLDER.sub(format_argument, _escape_with_code_spans(template)))
 
 
 def _escape_with_code_spans(text: str) -> str:
     """Escape the text, and wrap `commands` and 'quoted names' in <code> elements."""
-    return _CODE_SPAN.sub(lambda match: f"<code>{match[1] or match[2]}</code>", str(escape(make_printable(text))))
+    html = str(escape(make_printable(text)))
+    return _CODE_SPAN.sub(lambda match: f"<code>{match[1] or match[2]}</code>", html)
