@@ -27,9 +27,11 @@ def main() -> int:
     options = _options()
     folder = options.out or Path(tempfile.mkdtemp(prefix="pillarbox-alarms-"))
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+
     print(f"Starting {options.devices:,} devices and the services; logs are in {folder}", flush=True)
     with running(Servers.find(), folder, options.devices) as system:
         warm_up(system)
+
         began = time.time()
         gauges = {WAITING: system.in_outboxes, "reports not yet on the phone": lambda: unnotified(system)}
         with BacklogMonitor(gauges, every=0.5) as monitor, serve_live_view(system, monitor, options.port) as url:
@@ -47,6 +49,7 @@ def main() -> int:
             "longest backlog, events": monitor.peak(WAITING),
             **{f"kill -9 of {name}": times for name, times in sorted(kills.items())},
         }
+
         (folder / "backlog.svg").write_text(monitor.plot())
         print_report("expected", result.tallies, kills, facts, folder)
 
@@ -82,7 +85,6 @@ def _simulate(system: System, monitor: BacklogMonitor, options: argparse.Namespa
         system.set_controls(alarms=options.alarms, readings=options.readings, twice=options.twice, storm=options.storm)
         if options.kill:
             kill_randomly(system, monitor, stop, options.kill)
-
         stop.wait()
     finally:
         timer.cancel()

@@ -25,6 +25,7 @@ def main() -> None:
     mqtt = Mqtt(topic, properties=False)
     tuning = {"linger.ms": 50, "compression.type": "lz4", "delivery.report.only.error": True}
     producer = Producer({**settings.kafka_config(), **tuning, "on_delivery": _log_delivery_error})
+
     while True:
         for message in mqtt.receive(BATCH):
             producer.produce(topic, bytes(message.payload))

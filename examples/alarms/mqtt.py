@@ -23,11 +23,15 @@ class Mqtt:
 
     def __init__(self, subscription: str, *, properties: bool = True) -> None:
         self._arrived: Queue[MQTTMessage] = Queue(20_000)  # When this is full, messages wait at the broker.
-        self._client = client = Client(CallbackAPIVersion.VERSION2, protocol=MQTTv5 if properties else MQTTv311)
+
+        protocol = MQTTv5 if properties else MQTTv311
+        client = Client(CallbackAPIVersion.VERSION2, protocol=protocol)
+        self._client = client
         client.on_connect = lambda *_: self._subscribe(subscription)
         client.on_connect_fail = lambda *_: log.warning("cannot connect to the MQTT broker; retrying")
         client.on_message = lambda _client, _data, message: self._arrived.put(message)
         client.reconnect_delay_set(1, 2)
+
         url = urlsplit(settings.mqtt())
         client.connect_async(url.hostname or "", url.port or 1883, keepalive=30)
         client.loop_start()
@@ -38,7 +42,9 @@ class Mqtt:
             first = self._arrived.get(timeout=wait)
         except Empty:
             return []
-        return [first, *(self._arrived.get() for _ in range(min(limit - 1, self._arrived.qsize())))]
+
+        more = min(limit - 1, self._arrived.qsize())
+        return [first] + [self._arrived.get() for _ in range(more)]
 
     def send(self, topic: str, body: bytes, correlation: bytes = b"") -> bool:
         """Publish a message, or return False if disconnected. ``correlation`` links a reply to its report."""
@@ -46,9 +52,12 @@ class Mqtt:
         if correlation:
             properties = Properties(PacketTypes.PUBLISH)  # type: ignore[no-untyped-call]
             properties.CorrelationData = correlation
+
         if not self._client.is_connected():
             return False
-        return self._client.publish(topic, body, properties=properties).rc == MQTTErrorCode.MQTT_ERR_SUCCESS
+
+        result = self._client.publish(topic, body, properties=properties)
+        return result.rc == MQTTErrorCode.MQTT_ERR_SUCCESS
 
     def _subscribe(self, subscription: str) -> None:
         self._client.subscribe(subscription)

@@ -44,23 +44,30 @@ sender = box.consumer(
 @grouper.on_batch(AlarmChanged)
 def group_alarms(events: list[Received[AlarmChanged]], session: Session) -> None:
     """Request one text for the alarms in this batch. A single alarm does not wait for others."""
-    _request_text(session, {event.id: f"device {event.payload.device} {event.payload.state}" for event in events})
+    lines = {event.id: f"device {event.payload.device} {event.payload.state}" for event in events}
+    _request_text(session, lines)
 
 
 @grouper.on_batch(AlarmEscalated)
 def group_escalations(events: list[Received[AlarmEscalated]], session: Session) -> None:
     """Request a separate text for escalations."""
-    _request_text(session, {event.id: f"device {event.payload.device} ESCALATED" for event in events})
+    lines = {event.id: f"device {event.payload.device} ESCALATED" for event in events}
+    _request_text(session, lines)
 
 
 def _request_text(session: Session, lines: dict[str, str]) -> None:
-    more = f" and {len(lines) - MAX_LISTED} more" if len(lines) > MAX_LISTED else ""
-    text = ", ".join(list(lines.values())[:MAX_LISTED]) + more
-    box.add(session, Event(SmsRequested(text, about=list(lines)), key="on-call"))  # One key keeps texts in order.
+    listed = list(lines.values())[:MAX_LISTED]
+    text = ", ".join(listed)
+    if len(lines) > MAX_LISTED:
+        text += f" and {len(lines) - MAX_LISTED} more"
+
+    sms = SmsRequested(text, about=list(lines))
+    box.add(session, Event(sms, key="on-call"))  # One key keeps texts in order.
 
 
 @sender.on(SmsRequested)
 def send(event: Received[SmsRequested]) -> None:
     """Send a text. Without a session, a handler runs at least once, so the gateway uses the key to ignore repeats."""
     headers = {"Idempotency-Key": event.id, "Content-Type": "application/json"}
-    urlopen(Request(settings.sms(), msgspec.json.encode(event.payload), headers), timeout=5).close()
+    request = Request(settings.sms(), data=msgspec.json.encode(event.payload), headers=headers)
+    urlopen(request, timeout=5).close()

@@ -18,10 +18,10 @@ def prepare_database(engine: Engine, device_count: int) -> None:
     metadata.create_all(engine)
     for prefix in OUTBOXES:
         install(engine, table_prefix=prefix)
+
+    rows = [{"id": number, "max_temperature": MAX_TEMPERATURE} for number in range(device_count)]
     with engine.begin() as connection:
-        connection.execute(
-            insert(devices), [{"id": number, "max_temperature": MAX_TEMPERATURE} for number in range(device_count)]
-        )
+        connection.execute(insert(devices), rows)
 
 
 def prepare_topics(admin: AdminClient, name: str) -> None:

@@ -29,7 +29,9 @@ def record(connection: Connection, arrivals: Sequence[tuple[bytes, float]]) -> N
     """Store (body, Kafka timestamp) pairs. The timestamp is used to check the device's clock."""
     known = set(connection.scalars(select(devices.c.id)))
     checked = [_check(body, arrived, known) for body, arrived in arrivals]
-    if rows := [msgspec.structs.astuple(item) for item in checked if isinstance(item, Reading)]:
+
+    rows = [msgspec.structs.astuple(item) for item in checked if isinstance(item, Reading)]
+    if rows:
         connection.exec_driver_sql(INSERT, rows)
     count_rejections(connection, checked)
 
@@ -55,18 +57,19 @@ def main() -> None:
     offsets = {"auto.offset.reset": "earliest", "enable.auto.commit": False}
     consumer = Consumer({**settings.kafka_config(), **group, **offsets})
     consumer.subscribe([settings.named("readings")])
+
     while True:
         arrivals = []
         for message in consumer.consume(BATCH, LINGER_SECONDS):
             if message.error():
                 log.warning("Kafka: %s", message.error())
             else:
-                arrivals.append((message.value() or b"", message.timestamp()[1] / 1000))
+                _, milliseconds = message.timestamp()
+                arrivals.append((message.value() or b"", milliseconds / 1000))
 
         if arrivals:
             with engine.begin() as connection:
                 record(connection, arrivals)
-
             consumer.commit()
 
 

@@ -20,9 +20,10 @@ class Rejection(NamedTuple):
 def count_rejections(connection: Connection, outcomes: Iterable[object]) -> None:
     """Record the rejections among ``outcomes`` in the caller's transaction."""
     rejected = [outcome for outcome in outcomes if isinstance(outcome, Rejection)]
-    latest = dict(rejected)
-    for reason, times in sorted(Counter(outcome.reason for outcome in rejected).items()):
+    latest = {rejection.reason: rejection.detail for rejection in rejected}
+    counts = Counter(rejection.reason for rejection in rejected)
+
+    for reason, times in sorted(counts.items()):
         statement = insert(rejections).values(reason=reason, times=times, latest=latest[reason][:500])
-        connection.execute(
-            statement.on_duplicate_key_update(times=rejections.c.times + times, latest=statement.inserted.latest)
-        )
+        upsert = statement.on_duplicate_key_update(times=rejections.c.times + times, latest=statement.inserted.latest)
+        connection.execute(upsert)

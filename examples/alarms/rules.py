@@ -60,5 +60,9 @@ def escalate(events: list[Received[AlarmChanged]], session: Session) -> None:
 
 
 def _last_raised(session: Session, devices: set[int]) -> dict[int, float]:
-    query = select(decisions.c.device, func.max(decisions.c.at)).where(decisions.c.device.in_(devices))
-    return {device: float(at) for device, at in session.execute(query.group_by(decisions.c.device))}
+    query = (
+        select(decisions.c.device, func.max(decisions.c.at))
+        .where(decisions.c.device.in_(devices))
+        .group_by(decisions.c.device)
+    )
+    return {device: float(at) for device, at in session.execute(query)}

@@ -32,19 +32,20 @@ def decide(report: Report, limit: float, now: float) -> AlarmChanged:
 def store_reports(connection: Connection, box: Pillarbox, bodies: Sequence[bytes]) -> list[str]:
     """Store the new reports. Return a reply for each body, which the caller sends after the commit."""
     parsed = [_parse(body) for body in bodies]
-    limits = _lock_devices(connection, {item.device for item in parsed if isinstance(item, Report)})
-    checked = [
-        Rejection("report from an unknown device", f"add {item.device} to the table devices")
-        if isinstance(item, Report) and item.device not in limits
-        else item
-        for item in parsed
-    ]
+    device_ids = {item.device for item in parsed if isinstance(item, Report)}
+    limits = _lock_devices(connection, device_ids)
+    checked = [_check_device(item, limits) for item in parsed]
     count_rejections(connection, checked)
-    if new := _new_reports(connection, [report for report in checked if isinstance(report, Report)]):
-        now = float(connection.execute(select(func.unix_timestamp(func.now(6)))).scalar_one())
-        _store(connection, box, {report: decide(report, limits[report.device], now) for report in new})
 
-    return ["stored" if isinstance(item, Report) else f"{item.reason}: {item.detail}" for item in checked]
+    reports = [item for item in checked if isinstance(item, Report)]
+    new_reports = _new_reports(connection, reports)
+    if new_reports:
+        database_time = select(func.unix_timestamp(func.now(6)))
+        now = float(connection.execute(database_time).scalar_one())
+        decided = {report: decide(report, limits[report.device], now) for report in new_reports}
+        _store(connection, box, decided)
+
+    return [_format_reply(item) for item in checked]
 
 
 def _store(connection: Connection, box: Pillarbox, decided: dict[Report, AlarmChanged]) -> None:
@@ -62,10 +63,22 @@ def _parse(body: bytes) -> Report | Rejection:
         return Rejection("unreadable report", f"{error}: {body[:200]!r}")
 
 
+def _check_device(item: Report | Rejection, limits: dict[int, float]) -> Report | Rejection:
+    if isinstance(item, Report) and item.device not in limits:
+        return Rejection("report from an unknown device", f"add {item.device} to the table devices")
+    return item
+
+
+def _format_reply(item: Report | Rejection) -> str:
+    if isinstance(item, Report):
+        return "stored"
+    return f"{item.reason}: {item.detail}"
+
+
 def _lock_devices(connection: Connection, ids: set[int]) -> dict[int, float]:
     """Lock the devices and return their temperature limits. Another service instance blocks here for these devices."""
-    rows = connection.execute(select(devices).where(devices.c.id.in_(ids)).order_by(devices.c.id).with_for_update())
-    return {row.id: row.max_temperature for row in rows}
+    query = select(devices).where(devices.c.id.in_(ids)).order_by(devices.c.id).with_for_update()
+    return {row.id: row.max_temperature for row in connection.execute(query)}
 
 
 def _new_reports(connection: Connection, reports: Sequence[Report]) -> list[Report]:
@@ -83,14 +96,19 @@ def main() -> None:
     engine = settings.engine()
     box = Pillarbox(engine, broker=settings.kafka(), routes={AlarmChanged: settings.named("alarms")})
     mqtt = Mqtt(settings.named("reports/+"))
-    while True:
-        if messages := mqtt.receive(BATCH):
-            with engine.begin() as connection:
-                replies = store_reports(connection, box, [bytes(message.payload) for message in messages])
 
-            for message, reply in zip(messages, replies, strict=True):
-                gateway = message.topic.rpartition("/")[2]
-                mqtt.send(settings.named(f"answers/{gateway}"), reply.encode(), correlation_of(message))
+    while True:
+        messages = mqtt.receive(BATCH)
+        if not messages:
+            continue
+
+        bodies = [bytes(message.payload) for message in messages]
+        with engine.begin() as connection:
+            replies = store_reports(connection, box, bodies)
+
+        for message, reply in zip(messages, replies, strict=True):
+            gateway = message.topic.rpartition("/")[2]
+            mqtt.send(settings.named(f"answers/{gateway}"), reply.encode(), correlation_of(message))
 
 
 if __name__ == "__main__":

@@ -24,6 +24,8 @@ consumer = box.consumer(
 def count(events: list[Received[AlarmChanged]], session: Session) -> None:
     """Increment the totals. This need not be idempotent, because the inbox removes duplicates from the batch."""
     counted = Counter((event.payload.device, event.payload.state) for event in events)
+    rows = [(device, state, times) for (device, state), times in sorted(counted.items())]
+
     # The device is the ordering key, so no other worker changes these rows at the same time.
-    statement = insert(totals).values([(device, state, times) for (device, state), times in sorted(counted.items())])
+    statement = insert(totals).values(rows)
     session.execute(statement.on_duplicate_key_update(times=totals.c.times + statement.inserted.times))

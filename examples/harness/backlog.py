@@ -26,7 +26,8 @@ class BacklogMonitor:
 
     def __init__(self, gauges: Mapping[str, Callable[[], int]], every: float = 0.1) -> None:
         self.kills: list[tuple[float, str]] = []
-        self._gauges, self._every = gauges, every
+        self._gauges = gauges
+        self._every = every
         self._samples = {name: deque[Point](maxlen=MAX_SAMPLES) for name in gauges}
         self._start = time.monotonic()
         self._end = threading.Event()
@@ -56,10 +57,12 @@ class BacklogMonitor:
     def plot(self, last: float = float("inf")) -> str:
         """Return an SVG plot of the ``last`` seconds, with a marker for each kill."""
         since = self.seconds - last
-        curves = {
-            name: [point for point in list(samples) if point[0] >= since] for name, samples in self._samples.items()
-        }
-        return plot(curves, "seconds", "backlog", [kill for kill in self.kills if kill[0] >= since])
+        curves = {}
+        for name, samples in self._samples.items():
+            curves[name] = [(at, value) for at, value in list(samples) if at >= since]
+
+        kills = [(at, name) for at, name in self.kills if at >= since]
+        return plot(curves, x_label="seconds", y_label="backlog", kills=kills)
 
     def _run(self) -> None:
         while not self._end.wait(self._every):

@@ -17,5 +17,6 @@ def drop_database(server: str, name: str) -> None:
 
 
 def _execute(server: str, sql: str) -> None:
-    with create_engine(server, isolation_level="AUTOCOMMIT", poolclass=NullPool).connect() as connection:
+    engine = create_engine(server, isolation_level="AUTOCOMMIT", poolclass=NullPool)
+    with engine.connect() as connection:
         connection.execute(text(sql))

@@ -55,12 +55,15 @@ def _curve(index: int, name: str, points: Sequence[Point]) -> list[str]:
     color = COLORS[index]
     left = LEFT + 280 * index
     line = " ".join(f"{x},{y}" for x, y in points)
-    return [
+
+    elements = [
         f'<rect x="{left}" y="12" width="10" height="10" fill="{color}"/>',
         _text(left + 15, 21, name, "start"),
         f'<polyline fill="none" stroke="{color}" stroke-width="2" points="{line}"/>',
-        *(f'<circle cx="{x}" cy="{y}" r="3.5" fill="{color}"/>' for x, y in points if len(points) <= MAX_DRAWN_POINTS),
     ]
+    if len(points) <= MAX_DRAWN_POINTS:
+        elements += [f'<circle cx="{x}" cy="{y}" r="3.5" fill="{color}"/>' for x, y in points]
+    return elements
 
 
 def _ticks(low: float, high: float) -> range:

@@ -38,7 +38,9 @@ class Service:
     def pid(self) -> int | None:
         """The process ID, or None while the service is not running."""
         process = self._process
-        return process.pid if process is not None and process.returncode is None else None
+        if process is None or process.returncode is not None:
+            return None
+        return process.pid
 
     def start(self) -> None:
         """Start the service and keep it running."""
@@ -58,6 +60,7 @@ class Service:
         with self._lock:
             if self._process is not None and self._process.poll() is None:
                 self._process.send_signal(signal.SIGTERM)
+
         self._thread.join(seconds)
         self.kill()
         self._thread.join(5)

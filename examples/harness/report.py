@@ -12,6 +12,7 @@ def print_report(
 ) -> None:
     """Print the two tables of ``pillarbox demo`` with a row per consumer, followed by the example's own statistics."""
     report(console(quiet=False), tallies, kills, by="consumer", of=of)
+
     width = max(map(len, facts))
     for name, value in facts.items():
         print(f"{name:{width}}  {value!s:>8}")

@@ -33,6 +33,7 @@ def main() -> int:
     initial_stock = options.orders  # There are enough lamps for every order, but no unicorns.
     prepare({"lamp": initial_stock, "unicorn": 0})
     requests = list(generate_orders(options.orders, short=options.short, refused=options.refused))
+
     folder = Path(options.out or tempfile.mkdtemp(prefix="pillarbox-orders-"))
     folder.mkdir(parents=True, exist_ok=True)
     port = free_port()
@@ -40,8 +41,10 @@ def main() -> int:
         WAITING: lambda: waiting(orders.engine) + waiting(stock.engine),
         "undecided orders": lambda: undecided(orders.engine),
     }
+
     with Processes(_commands(port), folder) as processes, BacklogMonitor(gauges) as monitor:
         wait_until(lambda: is_listening(port), 60, "the order service", log=folder / "orders.log")
+
         begun = monitor.seconds
         done = threading.Event()
         killer = threading.Thread(
@@ -52,16 +55,18 @@ def main() -> int:
         sent_after = monitor.seconds - begun
         done.set()
         killer.join()
+
         deadline = time.monotonic() + SETTLE_SECONDS
         while undecided(orders.engine) and time.monotonic() < deadline:
             time.sleep(0.05)
-
         drained_after = monitor.seconds - begun - sent_after
 
     result = audit(orders.engine, stock.engine, initial_stock)
     (folder / "backlog.svg").write_text(monitor.plot())
     kills = {name: sum(killed == name for _, killed in monitor.kills) for name in processes.services}
-    _print_result(result, responses, kills, monitor.peak(WAITING), sent_after, drained_after, folder)
+    _print_result(
+        result, responses, kills, peak=monitor.peak(WAITING), sent=sent_after, drained=drained_after, folder=folder
+    )
     return 0 if result.passed else 1
 
 

@@ -52,13 +52,16 @@ def audit(orders: Engine, stock: Engine, initial_stock: int) -> AuditResult:
         answered = list(stock_db.execute(text("SELECT aggregate_id FROM pillarbox_event")).scalars())
         on_shelves = _number(stock_db, "SELECT SUM(free) FROM shelves")
 
-    placed, applied = ([events.get(number, number) for number in numbers] for numbers in (states, answered))
-    decisions = tally_outcomes(placed, len(events), received, applied, None)
+    placed = [events.get(number, number) for number in states]
+    applied = [events.get(number, number) for number in answered]
+    decisions = tally_outcomes(placed, events=len(events), published=received, applied=applied, deliveries=None)
+
     with_goods = set(reserved)
     ghosts = decisions.ghosts + len(with_goods - states.keys())
-    inconsistent = [
-        n for n, state in states.items() if state != "placed" and (state == "confirmed") != (n in with_goods)
-    ]
+    decided = {number: state for number, state in states.items() if state != "placed"}
+    inconsistent = [number for number, state in decided.items() if (state == "confirmed") != (number in with_goods)]
+    unaccounted_items = abs(initial_stock - on_shelves - len(reserved))
+
     return AuditResult(
         orders=len(states),
         confirmed=_count(states, "confirmed"),
@@ -66,7 +69,7 @@ def audit(orders: Engine, stock: Engine, initial_stock: int) -> AuditResult:
         ghosts=ghosts,
         lost=_count(states, "placed"),
         twice=len(reserved) - len(with_goods),
-        wrong=len(inconsistent) + abs(initial_stock - on_shelves - len(reserved)),
+        wrong=len(inconsistent) + unaccounted_items,
         tally=decisions,
     )
 

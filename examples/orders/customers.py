@@ -53,7 +53,6 @@ def send(port: int, orders: Sequence[OrderRequest], *, customers: int, per_secon
     def send_order(order: OrderRequest) -> tuple[int, int]:
         with pace:
             due = start + next(sent) / per_second
-
         time.sleep(max(0.0, due - time.monotonic()))
         return _send_with_retries(port, order)
 
@@ -61,7 +60,8 @@ def send(port: int, orders: Sequence[OrderRequest], *, customers: int, per_secon
         results = list(pool.map(send_order, orders))
 
     statuses = [status for status, _ in results]
-    return ResponseCounts(statuses.count(201), statuses.count(409), sum(tries - 1 for _, tries in results))
+    retries = sum(tries - 1 for _, tries in results)
+    return ResponseCounts(placed=statuses.count(201), refused=statuses.count(409), retries=retries)
 
 
 def _send_with_retries(port: int, order: OrderRequest) -> tuple[int, int]:
@@ -81,7 +81,6 @@ def _send_with_retries(port: int, order: OrderRequest) -> tuple[int, int]:
 
         if status in (201, 409):
             return status, tries
-
         time.sleep(0.2)
 
     raise TimeoutError(f"no response for {order.number} within {TIMEOUT_SECONDS:g} s")

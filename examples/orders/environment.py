@@ -23,7 +23,6 @@ def make_environment() -> None:
         os.environ["ORDERS_DATABASE"] = fresh_database(servers["PILLARBOX_TEST_MYSQL"], f"{NAME}_orders")
     if "STOCK_DATABASE" not in os.environ:
         os.environ["STOCK_DATABASE"] = fresh_database(servers["PILLARBOX_TEST_POSTGRES"], f"{NAME}_stock")
-
     if "ORDERS_BROKER" not in os.environ:
         broker = servers["PILLARBOX_TEST_RABBITMQ"]
         management = servers["PILLARBOX_TEST_RABBITMQ_MANAGEMENT"]
@@ -36,11 +35,13 @@ def fresh_virtual_host(management: str) -> None:
     """Recreate the example's virtual host through RabbitMQ's management API."""
     url = make_url(management)
     login = b64encode(f"{url.username}:{url.password}".encode()).decode()
+
     for method in ("DELETE", "PUT"):
         path = f"http://{url.host}:{url.port}/api/vhosts/{NAME}"
         request = urllib.request.Request(path, method=method, headers={"Authorization": f"Basic {login}"})
         try:
             urllib.request.urlopen(request, timeout=30).close()
         except urllib.error.HTTPError as error:
-            if not (method == "DELETE" and error.code == 404):
+            did_not_exist = method == "DELETE" and error.code == 404
+            if not did_not_exist:
                 raise

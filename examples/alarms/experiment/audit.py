@@ -33,22 +33,41 @@ def audit(system: System) -> AuditResult:
     alarms = system.rows("SELECT id, device, state, at FROM alarms ORDER BY number")
     stored = [alarm.id for alarm in alarms]
     recovered = {alarm.id for alarm in alarms if alarm.state == "recovered"}
+
     events = {key for (key,) in system.rows("SELECT event_id FROM pillarbox_event")}
     escalations = {key for (key,) in system.rows("SELECT event_id FROM pillarbox_rules_event")}
     decided = [key for (key,) in system.rows("SELECT alarm FROM decisions")]
     phone = [key for (key,) in system.simulation_rows("SELECT id FROM notified ORDER BY number")]
     published = _event_ids_in_topic(system, "alarms")
     escalated = _event_ids_in_topic(system, "escalations")
+
     raised = [key for key in published if key not in recovered]
     notified_alarms = [key for key in phone if key not in escalations]
     notified_escalations = [key for key in phone if key in escalations]
+
+    reported = [key for key, _ in reports]
+    counted = _counted_ids(system, alarms)
     tallies = {
-        "service": tally_outcomes([key for key, _ in reports], len(events), published, stored, None),
-        "notification": tally_outcomes(stored, len(events), published, notified_alarms, len(published)),
-        "statistics": tally_outcomes(stored, len(events), published, _counted_ids(system, alarms), len(published)),
-        "rules": tally_outcomes(set(stored) - recovered, len(events - recovered), raised, decided, len(raised)),
+        "service": tally_outcomes(reported, events=len(events), published=published, applied=stored, deliveries=None),
+        "notification": tally_outcomes(
+            stored, events=len(events), published=published, applied=notified_alarms, deliveries=len(published)
+        ),
+        "statistics": tally_outcomes(
+            stored, events=len(events), published=published, applied=counted, deliveries=len(published)
+        ),
+        "rules": tally_outcomes(
+            set(stored) - recovered,
+            events=len(events - recovered),
+            published=raised,
+            applied=decided,
+            deliveries=len(raised),
+        ),
         "escalations": tally_outcomes(
-            _expected_escalations(alarms), len(escalations), escalated, notified_escalations, len(escalated)
+            _expected_escalations(alarms),
+            events=len(escalations),
+            published=escalated,
+            applied=notified_escalations,
+            deliveries=len(escalated),
         ),
     }
     return AuditResult(tallies, _out_of_order(reports, notified_alarms))
@@ -64,11 +83,12 @@ def _counted_ids(system: System, alarms: Iterable[Any]) -> list[str]:
     ids = defaultdict(list)
     for alarm in alarms:
         ids[alarm.device, alarm.state].append(alarm.id)
-    return [
-        key
-        for device, state, times in system.rows("SELECT device, state, times FROM totals")
-        for key in islice(cycle(ids[device, state] or [f"ghost {device} {state}"]), times)
-    ]
+
+    counted: list[str] = []
+    for device, state, times in system.rows("SELECT device, state, times FROM totals"):
+        candidates = ids[device, state] or [f"ghost {device} {state}"]
+        counted.extend(islice(cycle(candidates), times))
+    return counted
 
 
 def _expected_escalations(alarms: Iterable[Any]) -> list[str]:
@@ -80,6 +100,7 @@ def _expected_escalations(alarms: Iterable[Any]) -> list[str]:
             if alarm.device in last and alarm.at - last[alarm.device] <= 60:
                 expected.append(str(uuid5(UUID(alarm.id), "escalated")))
             last[alarm.device] = alarm.at
+
     return expected
 
 
@@ -87,7 +108,14 @@ def _out_of_order(reports: Sequence[tuple[str, int]], notified_alarms: Iterable[
     positions = {key: (device, position) for position, (key, device) in enumerate(reports)}
     late = 0
     latest = defaultdict[int, int](int)
-    for device, position in (positions[key] for key in notified_alarms if key in positions):
-        late += position < latest[device]
-        latest[device] = max(position, latest[device])
+    for key in notified_alarms:
+        if key not in positions:
+            continue
+
+        device, position = positions[key]
+        if position < latest[device]:
+            late += 1
+        else:
+            latest[device] = position
+
     return late

@@ -30,6 +30,7 @@ def kill_randomly(system: System, monitor: BacklogMonitor, stop: threading.Event
 
 
 def _may_kill(server: str) -> bool:
-    if external := f"PILLARBOX_TEST_{server.upper()}" in os.environ:
+    if f"PILLARBOX_TEST_{server.upper()}" in os.environ:
         print(f"{server} was configured through the environment and will not be killed", flush=True)
-    return not external
+        return False
+    return True

@@ -50,7 +50,7 @@ def costs(system: System) -> Costs:
         sent=sent(system),
         handled=handled(system),
         rows=system.number(ROWS_WRITTEN),
-        binlog=sum(row[1] for row in system.rows("SHOW BINARY LOGS")),
+        binlog=sum(size for _name, size, *_ in system.rows("SHOW BINARY LOGS")),
         redo=int(system.rows("SHOW GLOBAL STATUS LIKE 'Innodb_os_log_written'")[0][1]),
         python_cpu=_cpu(process.pid for name, process in system.processes.items() if name not in SIMULATED),
         server_cpu=_cpu(part.pid() for server in used for part in server.parts().values()),
@@ -63,5 +63,10 @@ def _cpu(pids: Iterable[int | None]) -> float:
     for pid in pids:
         if pid is None:
             return float("nan")
-        ticks += sum(map(int, Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]))
+
+        stat = Path(f"/proc/{pid}/stat").read_text()
+        fields_after_name = stat.rpartition(")")[2].split()
+        user_ticks, system_ticks = fields_after_name[11:13]
+        ticks += int(user_ticks) + int(system_ticks)
+
     return ticks / os.sysconf("SC_CLK_TCK")

@@ -30,14 +30,24 @@ class Device:
 
     def clock(self, now: float) -> float:
         """Return the time that the device's clock shows."""
-        return now % 86_400 if self.profile == "wrong_clock" else now + self.number % 9 - 4
+        if self.profile == "wrong_clock":
+            return now % 86_400
+        return now + self.number % 9 - 4
 
     def reading(self, now: float, hot: bool) -> bytes:
         """Return an encoded routine measurement."""
         if self.profile == "broken" and random.random() < 0.1:
             return self.corrupt_message()
+
         charge = round(100 - (100 * now / DISCHARGE_SECONDS + self.number) % 100, 1)
-        return encode(Reading(self.number, self.clock(now), round(42 + 0.12 * charge, 2), _temperature(hot), charge))
+        reading = Reading(
+            device=self.number,
+            at=self.clock(now),
+            voltage=round(42 + 0.12 * charge, 2),
+            temperature=_temperature(hot),
+            charge=charge,
+        )
+        return encode(reading)
 
     def report(self, key: UUID, now: float, hot: bool) -> bytes:
         """Return an encoded report that the device has overheated or cooled down."""
@@ -49,4 +59,5 @@ class Device:
 
 
 def _temperature(hot: bool) -> float:
-    return round(random.uniform(70, 95) if hot else random.uniform(20, 40), 1)
+    celsius = random.uniform(70, 95) if hot else random.uniform(20, 40)
+    return round(celsius, 1)

@@ -20,8 +20,16 @@ def duplicate_on_request(publisher: Any) -> None:
         with closing(simulation.connect()) as controls:
             (twice,) = controls.execute("SELECT twice FROM controls").fetchone()
 
-        wait = begin_batch([*messages, *messages] if twice else messages, unordered)
-        return lambda seconds: None if (outcomes := wait(seconds)) is None else outcomes[: len(messages)]
+        batch = [*messages, *messages] if twice else messages
+        wait = begin_batch(batch, unordered)
+
+        def wait_for_originals(seconds: float) -> list[Outcome] | None:
+            outcomes: list[Outcome] | None = wait(seconds)
+            if outcomes is None:
+                return None
+            return outcomes[: len(messages)]
+
+        return wait_for_originals
 
     publisher.begin = begin
 
@@ -30,6 +38,7 @@ if __name__ == "__main__":
     engine = settings.engine()
     publisher = Pillarbox(engine, broker=settings.kafka(), relay_settings=settings.RELAY).publisher()
     duplicate_on_request(publisher)
+
     relay = relay_for(engine, publisher, settings.RELAY)
     signal.signal(signal.SIGTERM, lambda *_: relay.stop())
     relay.run()

@@ -37,12 +37,15 @@ class Fleet:
     def __init__(self, flash: sqlite3.Connection) -> None:
         self._flash = flash
         self._gateways = [Mqtt(settings.named(f"answers/{number}")) for number in range(2)]
+
         (size,) = flash.execute("SELECT devices FROM controls").fetchone()
         self._devices = [Device(number) for number in range(size + 1)]  # The last device is not registered.
         self._faulty = [device for device in self._devices[:-1] if device.profile != "normal"] + self._devices[-1:]
         self._rotation = itertools.cycle(self._devices)
+
         latest = flash.execute("SELECT device, hot, max(number) FROM reports GROUP BY device")
         self._hot_until = {device: time.time() + random.uniform(0, 5) for device, hot, _ in latest if hot}
+
         self._queues: dict[int, deque[PendingReport]] = {}
         for row in flash.execute("SELECT * FROM reports WHERE answer IS NULL ORDER BY number"):
             self._queues.setdefault(row["device"], deque()).append(PendingReport(row["id"], row["body"]))
@@ -56,7 +59,6 @@ class Fleet:
             self._receive_replies()
             if not controls["quiet"]:
                 self._heat_and_cool(_round_randomly(controls["alarms"] * seconds), controls["storm"])
-
             self._save_counters(controls["quiet"])
 
         self._send_reports(controls["twice"])
@@ -64,27 +66,37 @@ class Fleet:
             self._send_readings(_round_randomly(controls["readings"] * seconds), controls["route"], controls["twice"])
 
     def _receive_replies(self) -> None:
-        for message in (received for gateway in self._gateways for received in gateway.receive(5_000, wait=0)):
-            sql = "UPDATE reports SET answer = ? WHERE id = ? AND answer IS NULL RETURNING device"
-            for (device,) in self._flash.execute(sql, (message.payload.decode(), correlation_of(message).decode())):
-                self._queues[device].popleft()
-                if not self._queues[device]:
-                    del self._queues[device]
+        for gateway in self._gateways:
+            for message in gateway.receive(5_000, wait=0):
+                self._record_reply(answer=message.payload.decode(), report_id=correlation_of(message).decode())
+
+    def _record_reply(self, answer: str, report_id: str) -> None:
+        sql = "UPDATE reports SET answer = ? WHERE id = ? AND answer IS NULL RETURNING device"
+        for (device,) in self._flash.execute(sql, (answer, report_id)):
+            self._queues[device].popleft()
+            if not self._queues[device]:
+                del self._queues[device]
 
     def _heat_and_cool(self, alarms: int, storm: bool) -> None:
         now = time.time()
-        for number in [number for number, until in self._hot_until.items() if until <= now]:
+        cooled = [number for number, until in self._hot_until.items() if until <= now]
+        for number in cooled:
             del self._hot_until[number]
             self._report(self._devices[number], now, hot=False)
 
         if storm:
             self._flash.execute("UPDATE controls SET storm = 0")
 
-        overheating = (random.choice(self._faulty if random.random() < 0.3 else self._devices) for _ in range(alarms))
-        for device in self._devices if storm else overheating:
+        overheating = self._devices if storm else (self._choose_device() for _ in range(alarms))
+        for device in overheating:
             if device.number not in self._hot_until:
-                self._hot_until[device.number] = now + (20 if storm else random.uniform(2, 10))
+                hot_seconds = 20 if storm else random.uniform(2, 10)
+                self._hot_until[device.number] = now + hot_seconds
                 self._report(device, now, hot=True)
+
+    def _choose_device(self) -> Device:
+        candidates = self._faulty if random.random() < 0.3 else self._devices
+        return random.choice(candidates)
 
     def _report(self, device: Device, now: float, *, hot: bool) -> None:
         key = uuid4()
@@ -100,14 +112,17 @@ class Fleet:
                 continue
 
             device = self._devices[number]
-            for gateway in (0, 1) if twice else (number % 2,):
+            for gateway in _choose_gateways(number, twice):
                 topic = settings.named(f"reports/{gateway}")
                 if device.profile == "broken":
                     self._gateways[gateway].send(topic, device.corrupt_message())
-
                 self._gateways[gateway].send(topic, report.body, report.id.encode())
 
-            self._repeats += bool(report.due) + twice
+            if report.due:  # The report has been sent before.
+                self._repeats += 1
+            if twice:
+                self._repeats += 1
+
             report.due = time.monotonic() + report.retry_delay
             report.retry_delay = min(2 * report.retry_delay, MAX_RETRY_SECONDS)
 
@@ -115,7 +130,7 @@ class Fleet:
         topic = settings.named(route)
         for device in itertools.islice(self._rotation, count):
             body = device.reading(time.time(), device.number in self._hot_until)
-            for gateway in (0, 1) if twice else (device.number % 2,):
+            for gateway in _choose_gateways(device.number, twice):
                 self._gateways[gateway].send(topic, body)
         self._readings += count
 
@@ -123,6 +138,10 @@ class Fleet:
         sql = "UPDATE counters SET readings = readings + ?, repeats = repeats + ?, quiet = ?"
         self._flash.execute(sql, (self._readings, self._repeats, quiet))
         self._readings = self._repeats = 0
+
+
+def _choose_gateways(device: int, twice: bool) -> tuple[int, ...]:
+    return (0, 1) if twice else (device % 2,)
 
 
 def _round_randomly(mean: float) -> int:

@@ -31,13 +31,20 @@ def state(system: System, monitor: BacklogMonitor) -> dict[str, Any]:
     ((readings, repeats),) = system.simulation_rows("SELECT readings, repeats FROM counters")
     recent = "SELECT COUNT(*) / 5 FROM readings WHERE at BETWEEN UNIX_TIMESTAMP() - 12 AND UNIX_TIMESTAMP() - 7"
     progress = stages(system) | {"bridge": Stage(readings, 0), "recorder": Stage(system.number(recent), 0)}
+
     escalated = {key for (key,) in system.rows("SELECT alarm FROM decisions WHERE escalated")}
+    hot = {}
+    for device, key, notified in system.simulation_rows(LATEST):
+        if key in escalated:
+            hot[device] = "escalated"
+        elif notified:
+            hot[device] = "notified"
+        else:
+            hot[device] = "pending"
+
     return {
         "devices": devices,
-        "hot": {
-            device: "escalated" if key in escalated else "notified" if notified else "pending"
-            for device, key, notified in system.simulation_rows(LATEST)
-        },
+        "hot": hot,
         "processes": {
             name: {**progress[name]._asdict(), "up": process.pid is not None, "restarts": process.starts - 1}
             for name, process in system.processes.items()
@@ -88,6 +95,7 @@ def serve_live_view(system: System, monitor: BacklogMonitor, port: int | None = 
     server = uvicorn.Server(uvicorn.Config(_app(system, monitor), port=port, log_config=None, ws="none"))
     thread = threading.Thread(target=server.run, name="live-view", daemon=True)
     thread.start()
+
     try:
         wait_until(lambda: server.started, 30, f"the live view on port {port}", is_alive=thread.is_alive)
         yield f"http://127.0.0.1:{port}"

@@ -21,8 +21,10 @@ def main() -> None:
     engine = settings.engine()
     mqtt = Mqtt(settings.named("outbox_bridge"), properties=False)
     box = Pillarbox(engine, broker=settings.kafka(), routes={"reading": settings.named("readings")})
+
     while True:
-        if messages := mqtt.receive(BATCH):
+        messages = mqtt.receive(BATCH)
+        if messages:
             events = [Event(message.payload, type="reading", content_type=BINARY) for message in messages]
             with engine.begin() as connection:
                 box.add_all(connection, events)

@@ -38,6 +38,7 @@ def stages(system: System) -> dict[str, Stage]:
     counted = system.number("SELECT SUM(times) FROM totals")
     requested = system.number("SELECT COUNT(*) FROM pillarbox_sms_event")
     ((notified, texts),) = system.simulation_rows("SELECT count(*), count(DISTINCT key) FROM notified")
+
     return {
         "devices": Stage(reports, 0),
         "service": Stage(alarms, unanswered),
@@ -60,18 +61,29 @@ def latency(system: System, since: float = 0, until: float = math.inf) -> Latenc
     rows = system.simulation_rows(
         "SELECT 1000 * (coalesce(notified.at, ?) - reports.at) FROM reports LEFT JOIN notified USING (id)"
         f" WHERE {ACCEPTED} AND reports.at BETWEEN ? AND ? ORDER BY 1",
-        *(time.time(), since, until),
+        time.time(),
+        since,
+        until,
     )
-    p50, p99 = (round(rows[math.ceil(share * len(rows)) - 1][0]) if rows else 0 for share in (0.5, 0.99))
-    return Latency(len(rows), p50, p99)
+    if not rows:
+        return Latency(samples=0, p50=0, p99=0)
+
+    def percentile(share: float) -> int:
+        milliseconds: float = rows[math.ceil(share * len(rows)) - 1][0]
+        return round(milliseconds)
+
+    return Latency(samples=len(rows), p50=percentile(0.5), p99=percentile(0.99))
 
 
 def warm_up(system: System, seconds: float = 90) -> None:
     """Send at a low rate until every stage has processed something. Raise TimeoutError otherwise."""
 
     def idle() -> list[str]:
-        recorder = [] if system.rows("SELECT 1 FROM readings LIMIT 1") else ["recorder"]
-        return [name for name, stage in stages(system).items() if not stage.done] + recorder
+        readings = system.rows("SELECT 1 FROM readings LIMIT 1")
+        names = [name for name, stage in stages(system).items() if not stage.done]
+        if not readings:
+            names.append("recorder")
+        return names
 
     system.set_controls(alarms=2, readings=20)
     if not within(seconds, lambda: not idle()):

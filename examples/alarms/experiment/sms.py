@@ -27,9 +27,8 @@ def deliver(phone: sqlite3.Connection, key: str, body: bytes) -> HTTPStatus:
         if calls > 1:
             return HTTPStatus.OK if first == body else HTTPStatus.UNPROCESSABLE_ENTITY
 
-        phone.executemany(
-            "INSERT INTO notified (id, key, at) VALUES (?, ?, ?)", [(event_id, key, now) for event_id in sms.about]
-        )
+        rows = [(event_id, key, now) for event_id in sms.about]
+        phone.executemany("INSERT INTO notified (id, key, at) VALUES (?, ?, ?)", rows)
 
     return HTTPStatus.CREATED
 
@@ -42,7 +41,8 @@ class Gateway(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["Content-Length"]))
         with closing(simulation.connect()) as phone:
-            self.send_response(deliver(phone, self.headers["Idempotency-Key"], body))
+            status = deliver(phone, self.headers["Idempotency-Key"], body)
+            self.send_response(status)
         self.end_headers()
 
 

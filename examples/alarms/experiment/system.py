@@ -49,7 +49,11 @@ class Servers:
         """Read the URLs from this checkout or the environment. Exit if one is missing."""
         urls = control.urls()
         try:
-            return cls(*(urls[f"PILLARBOX_TEST_{name}"] for name in ("MYSQL", "KAFKA", "MOSQUITTO")))
+            return cls(
+                mysql=urls["PILLARBOX_TEST_MYSQL"],
+                kafka=urls["PILLARBOX_TEST_KAFKA"],
+                mosquitto=urls["PILLARBOX_TEST_MOSQUITTO"],
+            )
         except KeyError as missing:
             sys.exit(f"No server for {missing}. Start it: python -m services up mysql kafka mosquitto")
 
@@ -80,7 +84,8 @@ class System:
 
     def set_controls(self, **controls: object) -> None:
         """Set the controls: ``alarms`` and ``readings`` (per second), ``route``, ``twice``, ``storm`` and ``quiet``."""
-        self.simulation_rows(f"UPDATE controls SET {', '.join(f'{name} = ?' for name in controls)}", *controls.values())
+        assignments = ", ".join(f"{name} = ?" for name in controls)
+        self.simulation_rows(f"UPDATE controls SET {assignments}", *controls.values())
 
     def in_outboxes(self) -> int:
         """Count the unpublished events in all outboxes."""
@@ -97,16 +102,20 @@ def running(servers: Servers, folder: Path, devices: int, modules: Mapping[str, 
     name = f"alarms_{secrets.token_hex(4)}"
     admin = AdminClient({**settings.kafka_config(servers.kafka), "log_level": 0})
     folder.mkdir(parents=True, exist_ok=True)
+
     with ExitStack() as stack:
         prepare_topics(admin, name)
         stack.callback(_delete_topics, admin, name)
+
         database = fresh_database(servers.mysql, name)
         stack.callback(drop_database, servers.mysql, name)
         engine = settings.engine(database)
         stack.callback(engine.dispose)
         prepare_database(engine, devices)
+
         simulation_db = stack.enter_context(closing(simulation.connect(folder / f"{name}.db")))
         simulation_db.executescript(f"{simulation.SCHEMA} INSERT INTO controls (devices) VALUES ({devices});")
+
         environment = {
             "ALARMS_NAME": name,
             "ALARMS_DATABASE": database,

@@ -43,6 +43,7 @@ def measure(system: System, rates: Sequence[int], seconds: float) -> Iterator[St
     plan = [("readings", 0), *((route, rate) for rate in rates for route in ROUTES)]
     deadline = time.time() + len(plan) * seconds + SECONDS_TO_CATCH_UP
     starts = {name: process.starts for name, process in system.processes.items()}
+
     for route, rate in plan:
         if time.time() + seconds > deadline:
             print(f"Skipping {rate:,} per second {ROUTES[route]}: the machine is too far behind.")
@@ -50,7 +51,9 @@ def measure(system: System, rates: Sequence[int], seconds: float) -> Iterator[St
 
         print(f"{rate:,} per second {ROUTES[route]} ...", flush=True)
         yield _step(system, route, rate, seconds, deadline)
-        if died := [name for name, process in system.processes.items() if process.starts > starts[name]]:
+
+        died = [name for name, process in system.processes.items() if process.starts > starts[name]]
+        if died:
             sys.exit(f"The results are invalid because {', '.join(died)} crashed. See the logs in {system.folder}")
 
 
@@ -61,18 +64,30 @@ def _step(system: System, route: str, rate: int, seconds: float, deadline: float
     time.sleep(seconds)
     system.set_controls(readings=0)
     stopped = time.time()
+
     within(deadline - stopped, lambda: handled(system) - before.handled >= sent(system) - before.sent)
     used = costs(system).since(before)
     ended = time.time()
+
     drain(system, deadline - ended)
-    return Step(route, rate, stopped - began, ended - began, used, latency(system, began, ended), os.getloadavg()[0])
+    return Step(
+        route=route,
+        rate=rate,
+        sending=stopped - began,
+        seconds=ended - began,
+        used=used,
+        alarms=latency(system, began, ended),
+        load=os.getloadavg()[0],
+    )
 
 
 def _cells(step: Step) -> dict[str, str]:
     used = step.used
 
     def per_reading(total: float, digits: int = 0) -> str:
-        return f"{total / used.handled:,.{digits}f}" if step.rate and used.handled and not math.isnan(total) else "-"
+        if not step.rate or not used.handled or math.isnan(total):
+            return "-"
+        return f"{total / used.handled:,.{digits}f}"
 
     return {
         "route": ROUTES[step.route] if step.rate else "no readings",
@@ -93,7 +108,9 @@ def _cells(step: Step) -> dict[str, str]:
 def table(steps: Sequence[Step]) -> str:
     """Format the steps as a Markdown table."""
     rows = [_cells(step) for step in steps]
-    lines = [list(rows[0]), ["---"] * len(rows[0]), *(list(row.values()) for row in rows)]
+    headings = list(rows[0])
+    lines = [headings, ["---"] * len(headings)]
+    lines += [list(row.values()) for row in rows]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
@@ -104,19 +121,21 @@ def write_page(page: Path, steps: Sequence[Step], machine: str) -> None:
         "log": ("Binlog and redo log (MB per step)", lambda step: (step.used.binlog + step.used.redo) / 1e6),
     }
     (page.parent / "images").mkdir(parents=True, exist_ok=True)
+
     parts = [machine]
     for name, (title, value) in figures.items():
-        curves = {
-            label: [
-                (step.used.sent / step.sending, value(step)) for step in steps if step.route == route or not step.rate
-            ]
-            for route, label in ROUTES.items()
-        }
+        curves = {}
+        for route, label in ROUTES.items():
+            route_steps = [step for step in steps if step.route == route or not step.rate]
+            curves[label] = [(step.used.sent / step.sending, value(step)) for step in route_steps]
+
         (page.parent / f"images/telemetry-{name}.svg").write_text(plot(curves, "Readings per second", title))
         parts.append(f"![{title}](images/telemetry-{name}.svg)")
 
     old = page.read_text() if page.exists() else ""
-    page.write_text("\n\n".join([old.partition(BEGIN)[0] + BEGIN, *parts, table(steps), END + old.partition(END)[2]]))
+    before, _, _ = old.partition(BEGIN)
+    _, _, after = old.partition(END)
+    page.write_text("\n\n".join([before + BEGIN, *parts, table(steps), END + after]))
 
 
 def main() -> None:
@@ -126,11 +145,11 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=8, help="duration of each step (default: %(default)s)")
     parser.add_argument("--page", type=Path, default=Path("examples/alarms/telemetry.md"), help="default: %(default)s")
     options = parser.parse_args()
+
     machine = f"{os.cpu_count()} cores shared by all processes, {busy(1):.0%} busy before the run"
     folder = Path(tempfile.mkdtemp(prefix="pillarbox-telemetry-"))
-    with running(
-        Servers.find(), folder, DEVICES, MODULES | {"outbox_bridge": "examples.alarms.experiment.outbox_bridge"}
-    ) as system:
+    modules = MODULES | {"outbox_bridge": "examples.alarms.experiment.outbox_bridge"}
+    with running(Servers.find(), folder, DEVICES, modules) as system:
         warm_up(system)
         ((version,),) = system.rows("SELECT VERSION()")
         steps = list(measure(system, sorted(options.rates), options.seconds))

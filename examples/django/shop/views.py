@@ -8,7 +8,8 @@ from .orders import place_order
 
 
 async def orders(request):
-    order = await sync_to_async(place_order)(Decimal(request.POST["total"]))
+    total = Decimal(request.POST["total"])
+    order = await sync_to_async(place_order)(total)
     return JsonResponse({"id": order.pk})
 
 
