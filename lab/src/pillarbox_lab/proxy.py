@@ -22,7 +22,9 @@ _CONNECT_TIMEOUT = 5.0  # Seconds to connect to the server.
 _DELIVERY_TIMEOUT = 1.0  # Seconds for the peer to acknowledge sent data before `cut_after` resets the connection.
 _LINGER_RESET = struct.pack("ii", 1, 0)  # With SO_LINGER on and a timeout of 0, close() sends RST.
 _LINGER_OFF = struct.pack("ii", 0, 0)
-_SO_ATTACH_FILTER, _SO_DETACH_FILTER = 26, 27  # Linux's options for a socket's packet filter.
+# Linux's options for a socket's packet filter.
+_SO_ATTACH_FILTER = 26
+_SO_DETACH_FILTER = 27
 _DROP_EVERYTHING = struct.pack("HBBI", 0x06, 0, 0, 0)  # The BPF instruction "return 0".
 
 
@@ -223,7 +225,8 @@ class FaultProxy:
 
     async def _serve(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._closing, self._flowing = asyncio.Event(), asyncio.Event()
+        self._closing = asyncio.Event()
+        self._flowing = asyncio.Event()
         self._flowing.set()
         self._loop.add_reader(self._listener, self._accept)
         self._ready.set()
@@ -323,7 +326,6 @@ class FaultProxy:
 
         if self._delay:
             await asyncio.sleep(self._delay)
-
         await self._flowing.wait()
         return data
 
@@ -359,7 +361,8 @@ class FaultProxy:
         self._loop.remove_reader(self._listener)
         self._listener.close()
         # A socket that is bound but does not listen refuses connections, and keeps the port reserved for `heal`.
-        self._listener, self._listening = socket.socket(), False
+        self._listener = socket.socket()
+        self._listening = False
         self._listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         self._listener.bind(("127.0.0.1", self.port))
         self._listener.setblocking(False)
@@ -404,7 +407,6 @@ class FaultProxy:
         filler_addresses = {filler.getsockname() for filler in self._backlog_fillers}
         for filler in self._backlog_fillers:
             filler.close()
-
         self._backlog_fillers.clear()
         self._listener.listen(_BACKLOG)
         with suppress(BlockingIOError):
@@ -425,7 +427,6 @@ class FaultProxy:
             # would answer the other side's keepalive probes forever.
             if sys.platform == "linux":
                 endpoint.set_option(socket.TCP_KEEPIDLE, struct.pack("i", 1), level=socket.IPPROTO_TCP)
-
             endpoint.set_option(socket.SO_KEEPALIVE, struct.pack("i", 1))
 
         for proxied in list(self._connections):
@@ -496,10 +497,12 @@ class ProxiedConnection:
 
     async def connect(self, host: str, port: int) -> tuple[Endpoint, Endpoint]:
         """Connect to the server and return both endpoints (client, server). Raise OSError if connecting fails."""
-        accepted, self._accepted = self._accepted, None
+        accepted = self._accepted
+        self._accepted = None
         if accepted is not None:
             # If cut() cancels this task during open_connection(), asyncio closes the socket. The client must get RST.
             reset_on_close(accepted)
+
         self.client = Endpoint(*await asyncio.open_connection(sock=accepted))
         reset_on_close(self.client.writer.get_extra_info("socket"), enabled=False)
         self.server = Endpoint(*await asyncio.wait_for(asyncio.open_connection(host, port), _CONNECT_TIMEOUT))

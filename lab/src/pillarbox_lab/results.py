@@ -92,7 +92,6 @@ def save_cell(folder: Path, cell: CellResult) -> None:
     def encode(value: object) -> str:
         if isinstance(value, TranslatableText) and value.arguments:
             messages[str(value)] = _encode_message(value)
-
         return str(value)
 
     data = msgspec.to_builtins(cell, str_keys=True, order="deterministic", enc_hook=encode)
@@ -225,7 +224,9 @@ def load_json(text: str) -> Any:
 
 
 def _restore_not_visible(data: dict[str, Any]) -> Any:
-    return NotVisible(data["why"]) if data.get("is") == "NotVisible" and data.keys() == {"is", "why"} else data
+    if data.get("is") == "NotVisible" and data.keys() == {"is", "why"}:
+        return NotVisible(data["why"])
+    return data
 
 
 def write_atomically(path: Path, text: str) -> None:

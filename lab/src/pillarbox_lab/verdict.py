@@ -195,6 +195,7 @@ def tally_outcomes(
     committed = set(orders)
     copies = Counter(published)
     effects = Counter(applied)
+
     # There is only one consumer, so its name is left empty below.
     outcomes = Counter(
         outcome
@@ -203,6 +204,7 @@ def tally_outcomes(
         # NOT_APPLIED is counted as a loss below, but an event without a business row cannot be lost.
         if outcome is not FaultResult.NOT_APPLIED or event_id in committed
     )
+
     return Tally(
         orders=len(committed),
         events=events,

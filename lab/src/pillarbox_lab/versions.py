@@ -21,7 +21,6 @@ def collect_versions() -> Mapping[str, str]:
     for name in _DISTRIBUTIONS:
         with suppress(PackageNotFoundError):
             installed[name] = version(name)
-
     installed["SQLite"] = sqlite3.sqlite_version
     if "confluent-kafka" in installed:
         from confluent_kafka import libversion  # an optional dependency

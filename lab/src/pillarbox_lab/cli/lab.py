@@ -104,7 +104,6 @@ def run(
         def on_update(update: CellResult | RunProgress) -> None:
             if isinstance(update, CellResult):
                 save_cell(folder, update)
-
             display(update)
 
         finished_run = run_lab(options, on_update)

@@ -45,7 +45,6 @@ def mistakes(
     # A SQLite URL is not checked here, because check_name_conflicts() rejects it and explains why.
     if database is not None and not database.startswith("sqlite"):
         check_database(database)
-
     check_name_conflicts(database, None)
     remove_leftovers(database, None)
     logging.disable(logging.WARNING)  # handlers fail on purpose here

@@ -90,6 +90,7 @@ def _plan_tables(plans: Mapping[CellKey, Plan]) -> Group:
     strategies = [
         (f"{strategy.id} {strategy.name}", strategy.summary) for strategy in _ALL_STRATEGIES if strategy.id in selected
     ]
+
     cells = [
         (
             key,
@@ -99,6 +100,7 @@ def _plan_tables(plans: Mapping[CellKey, Plan]) -> Group:
         )
         for key, plan in plans.items()
     ]
+
     return Group(
         table(("window", "description"), windows, title="Windows"),
         table(("strategy", "description"), strategies, title="\nStrategies"),

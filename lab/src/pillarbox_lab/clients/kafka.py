@@ -53,7 +53,6 @@ class KafkaSender:
         deadline = time.monotonic() + _TIMEOUT
         while not reports and time.monotonic() < deadline:
             self._producer.poll(0.05)
-
         if not reports or reports[0] is not None:
             raise KafkaException(reports[0] if reports else KafkaError(KafkaError._TIMED_OUT))
 

@@ -47,7 +47,9 @@ class RocketMQSender:
     def send(self, event_id: str, key: str, body: bytes, headers: Mapping[str, str]) -> None:
         """Send a half message. The broker stores it but hides it from consumers until it is committed."""
         message = Message()
-        message.topic, message.keys, message.body = self._topic, key, body
+        message.topic = self._topic
+        message.keys = key
+        message.body = body
         for name, value in {**headers, "id": event_id}.items():
             message.add_property(name, value)
         self._transaction.set(self._producer.begin_transaction())

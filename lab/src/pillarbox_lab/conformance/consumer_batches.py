@@ -61,7 +61,6 @@ class BatchDeliveryConformance:
         harness.send(*[harness.message(n) for n in range(5)])
         with crash_at(point), pytest.raises(Crash), consumer.start() as running:
             running.wait_until(lambda: False, WAIT)
-
         assert len(harness.effects()) == harness.inbox_count(consumer)
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 5, WAIT)
@@ -134,7 +133,6 @@ class BatchConformance(BatchDeliveryConformance):
         by_key = defaultdict[str, list[str]](list)
         for note in harness.notes():
             by_key[note.split()[0]].append(note.split()[1])
-
         assert by_key == {"even": list("02468"), "odd": list("13579")}
 
     def test_duplicates_are_detected_within_a_batch_and_across_batches(self, harness: ConsumerHarness) -> None:

@@ -65,7 +65,6 @@ class ControlConformance:
             harness.send(harness.message(3))
             with pytest.raises(TimeoutError):
                 running.wait_until(lambda: consumer.stats.applied > 1, 0.5)
-
             assert consumer.paused
             consumer.resume()
             running.wait_until(lambda: consumer.stats.acknowledged == 4, WAIT)

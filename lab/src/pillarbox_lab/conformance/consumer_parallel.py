@@ -84,7 +84,6 @@ class ParallelDeliveryConformance:
         harness.send(message)
         with crash_at("consumer.after-commit"), pytest.raises(Crash), consumer.start() as running:
             running.wait_until(lambda: False, WAIT)
-
         assert consumer.stats.acknowledged == 0
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
@@ -105,7 +104,6 @@ class ParallelConformance(ParallelDeliveryConformance):
         def handle(event: Received[Thing], session: Session) -> None:
             if event.key in active_keys:
                 overlapping_keys.append(event.key)
-
             active_keys.add(event.key)
             is_first_attempt = event.payload.n not in seen[event.key]
             seen[event.key].append(event.payload.n)

@@ -92,7 +92,6 @@ class PublisherOrderConformance:
             ]
             for thread in threads:
                 thread.start()
-
             for thread in threads:
                 thread.join(30)
 
@@ -303,7 +302,6 @@ def assert_delivered_in_order(sent: Sequence[Message], arrived: Sequence[Arrived
             continue
         if index < latest.get(key, -1):
             out_of_order.append((key, event_id))
-
         latest[key] = max(index, latest.get(key, -1))
 
     problems = {

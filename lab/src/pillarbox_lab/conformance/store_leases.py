@@ -61,7 +61,6 @@ class LeaseConformance:
         threads = [threading.Thread(target=acquire_each, args=(relay,)) for relay in relays]
         for thread in threads:
             thread.start()
-
         for thread in threads:
             thread.join(60)
 

@@ -33,9 +33,11 @@ class ReadingConformance:
         row_ids = harness.under_test.add(messages, [Destination("more", "there"), Destination("ünï")])
         relay = harness.relay()
         relay.acquire()
+
         deliveries = relay.read()
         assert [delivery.key for delivery in deliveries] == sorted(delivery.key for delivery in deliveries)
         assert len(deliveries) == 61 * 3
+
         by_id_and_destination = {(delivery.key.id, delivery.key.destination_no): delivery for delivery in deliveries}
         for row_id, message in zip(row_ids, messages, strict=True):
             key_hash = hash_of(message.event_id if message.key is None else message.key)
@@ -180,11 +182,13 @@ class ReadingConformance:
         harness.add(2)
         spans = [Span(partition_no, 0) for partition_no in range(PARTITIONS)]
         not_held, held = relay.read()
+
         relay.settle(
             parked=[park(not_held, "RETRY", 30.0), park(held, "RETRY", 30.0)],
             holds=[hold_on(held, "backoff", 30.0)],
         )
         assert not relay.store.has_work(spans).due
+
         harness.under_test.advance_time(31)
         assert relay.store.has_work(spans).due
         assert not relay.store.has_work([Span(held.key.partition_no, 0)]).due or (
@@ -212,12 +216,14 @@ class ReadingConformance:
         relay.settle(parked=[park(deliveries[0], "RETRY", 30.0), park(deliveries[1], "DEAD")])
         partition_no = deliveries[0].key.partition_no
         harness.under_test.edit_partition(partition_no, low_watermark=second)
+
         assert dict(relay.store.move_due(relay.leases, 10)) == {}
         harness.under_test.advance_time(31)
         assert dict(relay.store.move_due([], 10)) == {}
         assert dict(relay.store.move_due(relay.leases, 10)) == {partition_no: first}
         (moved,) = relay.read()
         assert (moved.key, moved.attempts) == (deliveries[0].key, 1)
+
         relay.store.release(relay.progress([n for n in range(PARTITIONS) if n != partition_no]))
         harness.under_test.advance_time(LONGER_THAN_A_LEASE)
         other = harness.relay("b")
@@ -287,6 +293,7 @@ class ReadingConformance:
         relay.acquire()
         deliveries = [delivery for delivery in relay.read() if delivery.key.destination_no == 0]
         others = [delivery for delivery in relay.read() if delivery.key.destination_no == 1]
+
         relay.settle(
             parked=[
                 park(deliveries[0], "RETRY", 30.0),
@@ -295,12 +302,14 @@ class ReadingConformance:
             ],
             holds=[hold_on(deliveries[0], "backoff", 30.0)],
         )
+
         waiting = [deliveries[0], *deliveries[2:]]
         ordering_key = ordering_key_of(deliveries[0])
         reading = relay.store.read_parked(ordering_key, 2, MAX_BYTES)
         assert [delivery.key for delivery in reading.deliveries] == [delivery.key for delivery in waiting[:2]]
         assert (reading.deliveries[0].attempts, reading.deliveries[0].message) == (1, deliveries[0].message)
         assert reading.more
+
         relay.settle(sent_parked=reading.deliveries)
         rest = relay.store.read_parked(ordering_key, 2, MAX_BYTES)
         assert [delivery.key for delivery in rest.deliveries] == [delivery.key for delivery in waiting[2:]]
@@ -346,6 +355,7 @@ class ReadingConformance:
         relay.acquire()
         first, other = relay.read()
         relay.settle(holds=[hold_on(first, "backoff", 30.0), hold_on(other, "dead")])
+
         holds = relay.store.holds(range(PARTITIONS), drain_only=False)
         assert [hold._replace(due_in=None) for hold in holds] == sorted(
             [hold_on(first, "backoff"), hold_on(other, "dead")], key=lambda hold: hold.ordering_key
@@ -353,6 +363,7 @@ class ReadingConformance:
         (backoff,) = [hold for hold in holds if hold.mode == "backoff"]
         assert backoff.due_in is not None
         assert 25 < backoff.due_in <= 30
+
         assert list(relay.store.holds(range(PARTITIONS), drain_only=True)) == []
         harness.under_test.set_mode(ordering_key_of(other), "drain")
         assert [hold.ordering_key for hold in relay.store.holds(range(PARTITIONS), drain_only=True)] == [

@@ -57,6 +57,7 @@ class SettlingConformance:
         relay = harness.relay()
         relay.acquire()
         sent, retry, held, dead = relay.read()
+
         settled = relay.settle(
             sent=[sent],
             parked=[
@@ -66,6 +67,7 @@ class SettlingConformance:
             ],
             holds=[hold_on(retry, "backoff", 30.0)],
         )
+
         assert settled == SettleResult(1, 3)
         assert harness.states() == ["SENT", "RETRY", "HELD", "DEAD"]
         assert list(harness.under_test.parked().values()) == [
@@ -80,13 +82,16 @@ class SettlingConformance:
         relay = harness.relay("a")
         other = harness.relay("b")
         relay.acquire([0, 1])
+
         harness.under_test.advance_time(50)
         assert relay.store.settle(Settlement(relay.progress([0], low_watermark=3, in_flight_max_id=9))) == SettleResult(
             0, 0
         )
+
         harness.under_test.advance_time(50)
         # The settlement renewed only the lease of partition 0, so the lease of partition 1 has expired.
         assert [partition.lease.partition_no for partition in other.acquire([0, 1])] == [1]
+
         harness.under_test.advance_time(LONGER_THAN_A_LEASE)
         (partition,) = other.acquire([0])
         # The new owner gets the saved read position, and learns that rows up to ID 9 were in flight during a crash.
@@ -117,6 +122,7 @@ class SettlingConformance:
         owner = harness.relay("owner")
         stale.acquire()
         deliveries = stale.read()
+
         harness.under_test.advance_time(LONGER_THAN_A_LEASE)
         owner.acquire()
         settled = stale.settle(
@@ -124,6 +130,7 @@ class SettlingConformance:
             parked=[park(delivery, "DEAD") for delivery in deliveries[20:]],
             holds=[hold_on(deliveries[20], "dead")],
         )
+
         assert (settled.sent, settled.parked, settled.vanished) == (0, 0, ())
         assert sorted(settled.lost) == sorted(
             stale.lease(n) for n in {delivery.key.partition_no for delivery in deliveries}
@@ -139,10 +146,12 @@ class SettlingConformance:
         stale.acquire()
         deliveries = stale.read()
         lost_partition = deliveries[0].key.partition_no
+
         harness.under_test.advance_time(50)
         stale.store.renew(60.0, [lease for lease in stale.leases if lease.partition_no != lost_partition])
         harness.under_test.advance_time(50)
         assert [partition.lease.partition_no for partition in owner.acquire()] == [lost_partition]
+
         still_owned = [delivery for delivery in deliveries if delivery.key.partition_no != lost_partition]
         settled = stale.settle(sent=deliveries[:-1], parked=[park(deliveries[-1], "DEAD")])
         assert settled == SettleResult(len(still_owned) - 1, 1, (stale.lease(lost_partition),))
@@ -242,11 +251,13 @@ class SettlingConformance:
         relay.acquire()
         deliveries = relay.read()
         relay.settle(sent=deliveries)
+
         harness.under_test.restore_ready_row(deliveries[0])
         (third,) = harness.add(1, key="k")
         harness.under_test.advance_time(LONGER_THAN_A_LEASE)
         other = harness.relay("b")
         other.acquire()
+
         assert other.settle(sent=other.read()) == SettleResult(2, 0)
         token = other.lease(deliveries[0].key.partition_no).token
         assert harness.under_test.receipts() == {
@@ -303,6 +314,7 @@ class SettlingConformance:
         relay.acquire()
         deliveries = relay.read()
         parts = [deliveries[i::3] for i in range(3)]
+
         settled = relay.settle(
             sent=parts[0],
             parked=[
@@ -313,6 +325,7 @@ class SettlingConformance:
         )
         assert settled == SettleResult(len(parts[0]), len(parts[1]) + len(parts[2]))
         assert len(relay.store.holds(range(PARTITIONS), drain_only=False)) == len(parts[1])
+
         second_result = relay.settle(
             sent_parked=parts[1],
             parked_again=[park(delivery, "DEAD") for delivery in parts[2]],

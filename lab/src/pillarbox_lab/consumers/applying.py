@@ -93,7 +93,6 @@ def _consume(
 
     if source is not None:
         source.close()
-
     engine.dispose()
 
 

@@ -56,7 +56,8 @@ def _forward_in_kafka_transaction(config: ConsumerConfig, lab: LabConnection, *,
                 if message.error():
                     raise RuntimeError(message.error())
 
-                with event_context(event_id := text_headers(message)["id"]):
+                event_id = text_headers(message)["id"]
+                with event_context(event_id):
                     producer.produce(output, message.value(), message.key(), headers={CAUSE_HEADER: event_id})
                     producer.flush(CLIENT_TIMEOUT)
                     if side_effects:

@@ -45,7 +45,8 @@ def run(options: DemoOptions) -> int:
         results = {strategy: {**asdict(tally), "kills": kills[strategy]} for strategy, tally in tallies.items()}
         print(json.dumps({"strategies": results, "titles": dict(screen.TITLES)}, indent=2))
 
-    return 1 if "outbox" in tallies and not tallies["outbox"].is_consistent else 0
+    outbox_failed = "outbox" in tallies and not tallies["outbox"].is_consistent
+    return 1 if outbox_failed else 0
 
 
 def run_dashboard_tour(options: DemoOptions) -> int:
@@ -66,7 +67,6 @@ def _exit_on_signals() -> Iterator[None]:
         # Ignore all further signals, so that they cannot interrupt the cleanup. Each cleanup step has a timeout.
         for handled in previous_handlers:
             signal.signal(handled, signal.SIG_IGN)
-
         previous_handlers.clear()  # so that the `finally` block does not restore the old handlers
         sys.exit(128 + number)  # the status that a shell reports for a process killed by this signal
 

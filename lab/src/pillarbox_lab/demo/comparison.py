@@ -70,12 +70,14 @@ def demo_environment(options: DemoOptions) -> Iterator[Environment]:
     with ExitStack() as stack:
         databases = stack.enter_context(database_sandbox(options.database, "demo"))
         broker = stack.enter_context(demo_broker(options.broker))
+
         shop = create_demo_engine(databases.shop_url)
         stock = create_demo_engine(databases.consumers_url)
         stack.callback(shop.dispose)
         stack.callback(stock.dispose)
         ShopTables.metadata.create_all(shop)
         StockTables.metadata.create_all(stock)
+
         launcher = stack.enter_context(
             Launcher(services.__name__, modules_to_preload(options.database, options.broker))
         )

@@ -54,7 +54,8 @@ class Shop:
     """Places orders on the calling thread, and starts and kills two relay processes."""
 
     def __init__(self, environment: Environment) -> None:
-        self._environment, self._engine = environment, environment.shop
+        self._environment = environment
+        self._engine = environment.shop
         self._outbox = Outbox(bind=self._engine, routes=_ROUTES)
         self._numbers = count(10_001)
         self._relays: list[Process] = []

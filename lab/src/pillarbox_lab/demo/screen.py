@@ -60,7 +60,8 @@ def _render_progress(rows: Mapping[Strategy, Progress]) -> Table:
         table.add_column(column, justify="left" if column in ("strategy", "killed") else "right")
     for strategy, progress in rows.items():
         killed = ", ".join(f"{role} {times}x" for role, times in progress.kills.items() if times)
-        waiting, sent = ("-" if count is None else str(count) for count in (progress.waiting, progress.sent))
+        waiting = "-" if progress.waiting is None else str(progress.waiting)
+        sent = "-" if progress.sent is None else str(progress.sent)
         table.add_row(TITLES[strategy], str(progress.orders), waiting, sent, str(progress.applied), killed)
     return table
 
@@ -78,10 +79,8 @@ def report(
     problems = Table(title="What went wrong", title_justify="left")
     for table in (counts, problems):
         table.add_column(by, no_wrap=True)
-
     for column in (of, "events", "published", "applied", "processes killed"):
         counts.add_column(column, justify="right")
-
     for column in ("ghosts", "losses", "duplicates delivered", "applied twice"):  # a ghost is an event without an order
         problems.add_column(column, justify="right")
 
@@ -116,7 +115,6 @@ def explain(console: Console, tallies: Mapping[Strategy, Tally]) -> None:
     console.print("\n[bold]What to try next[/]\n")
     for arguments, purpose in _NEXT_STEPS:
         console.print(f"{purpose}\n  {_pillarbox_command()} {arguments}", highlight=False, markup=False, soft_wrap=True)
-
     console.print("Use Pillarbox in your own application.\n  Start with docs/getting-started/ in the repository.")
 
 
@@ -127,7 +125,6 @@ def describe(strategy: Strategy, tally: Tally) -> str:
         sentences.append(f"{_pluralize(tally.ghosts, 'event')} announced an order that was never committed (ghosts).")
     if tally.losses:
         sentences.append(f"{_pluralize(tally.losses, 'committed order')} never reached the stock service (losses).")
-
     if tally.applied_twice:
         cause = "" if strategy == "outbox" else ", because this consumer does not detect duplicates"
         sentences.append(f"Stock was reserved twice for {_pluralize(tally.applied_twice, 'order')}{cause}.")

@@ -57,7 +57,6 @@ def demo_broker(url: str | None) -> Iterator[DemoBroker]:
     if url is not None and url.startswith("nats:"):
         with _nats_stream(url, PREFIX + secrets.token_hex(6)) as broker:
             yield broker
-
         return
 
     with broker_sandbox(url, "demo") as sandbox:

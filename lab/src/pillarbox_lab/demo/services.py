@@ -188,7 +188,6 @@ def _consume_naively(task: Task, lab: LabConnection, engine: Engine) -> None:
             with engine.begin() as connection:
                 row = {"event_id": incoming.headers["id"], "number": int(incoming.headers["aggregateId"])}
                 connection.execute(insert(StockReservation), [row])
-
             faultpoints.reach("consumer.after-commit")
             source.acknowledge([incoming])
 

@@ -172,7 +172,6 @@ def _producer_main(
         lab.recv()
         for event_id in event_ids:
             producer.send(event_id)
-
         producer.flush(_PRODUCER_PROCESS_TIMEOUT)
         lab.send(producer.offsets)
 

@@ -122,7 +122,6 @@ def run_leader_failure(cluster: Cluster, experiments: Sequence[Experiment], even
         for run in runs:
             for event_id in run.event_ids:
                 run.producer.send(event_id)
-
         for run in runs:
             # ACKS_ALL gets a short timeout, because its records cannot be acknowledged while the followers are frozen.
             run.producer.flush(0.2 if run.experiment is ACKS_ALL else 10)

@@ -45,6 +45,7 @@ def temporary_topic(
         )
         topic = NewTopic(reservation.name, 1, config={**marker_config(reservation.name), **(config or {})}, **placement)
         client.create_topics([topic], operation_timeout=20)[reservation.name].result(30)
+
         try:
             wait_for(
                 lambda: len(read_replica_state(bootstrap, reservation.name).in_sync) == min(broker_count, 3),

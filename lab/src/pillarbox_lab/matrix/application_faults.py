@@ -128,7 +128,8 @@ def _drop_response(
     cell.timeline.record_fault(
         actor, gettext("the link to the {server} is restored", server=ACTOR_NAMES[actor]), event_id
     )
-    stop_application(process, ready=next_report if next_report and next_report.point == READY_POINT else None)
+    ready_report = next_report if next_report and next_report.point == READY_POINT else None
+    stop_application(process, ready=ready_report)
 
 
 def _is_stored(cell: RunningCell, server: Actor, event_id: EventId) -> bool:

@@ -110,11 +110,14 @@ class _Workers:
         options = ConnectorOptions(plugin=PLUGIN_CLASS in connect.plugins(), overrides=overrides)
         manager = ConnectorManager(engine, connect, self.connector.name)
         manager.register(ResolvedBroker.of(self._cell.broker.url), options)
+
         settings = {"version": connect.plugins()[manager.table.kind.connector_class], **NO_LOSS, **_WORKER_CONFIG}
         self._cell.connector_settings = {f"connector.{name}": value for name, value in settings.items()}
+
         read_from_snapshot, read_from_log, after_restart = warm_up
         self.deliver([read_from_snapshot])
         self.deliver([read_from_log])
+
         self.connector.stop()  # This stores the offset.
         self.connector.start()
         self.deliver([after_restart])
@@ -149,6 +152,7 @@ class _Workers:
         self._mark_affected(cell.alarms)
         half = (len(cell.alarms) + 1) // 2
         self.deliver(cell.alarms[:half])
+
         frozen.freeze()
         cell.timeline.record_process_fault(
             frozen, gettext("SIGSTOP, for longer than its lease of {seconds:g} s", seconds=SESSION_TIMEOUT)
@@ -156,6 +160,7 @@ class _Workers:
         send_alarms(cell, cell.key.strategy, cell.alarms[half:])
         self._start()
         self._wait_for_records(cell.alarms)
+
         frozen.thaw()
         cell.timeline.record_process_fault(frozen, gettext("SIGCONT"))
         self._wait_until(connect.is_ready, "the frozen worker to resume")

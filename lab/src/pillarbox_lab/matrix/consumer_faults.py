@@ -175,7 +175,6 @@ def _race_two_consumers(cell: RunningCell, strategy: str, wave: Sequence[Schedul
         # Holding the write lock during the freeze prevents that.
         with cell.broker.write_lock() if isinstance(cell.broker, DatabaseBrokerSandbox) else nullcontext():
             first.freeze()
-
         cell.timeline.record_process_fault(first, gettext("SIGSTOP"))
         if link is not None:
             link.cut()

@@ -63,8 +63,10 @@ def _freeze_relay(cell: RunningCell, relay: Process, reached: Reached) -> None:
     cell.timeline.record_process_fault(
         relay, gettext("SIGSTOP, for longer than its lease of {seconds:g} s", seconds=cell.lease_seconds)
     )
+
     second = cell.start_relay()
     cell.wait_or_fail(lambda: cell.database.count_pending() == 0, "the second relay to drain the outbox")
+
     relay.thaw()
     cell.timeline.record_process_fault(relay, gettext("SIGCONT"))
     relay.resume(reached)
@@ -76,6 +78,7 @@ def _freeze_relay(cell: RunningCell, relay: Process, reached: Reached) -> None:
         lambda: relay.count("relay.after-confirm") > confirmed_batches,
         cell.broker_timeout + 2 * cell.lease_seconds,
     )
+
     second.stop()
     drain_outbox(cell, relay)
 

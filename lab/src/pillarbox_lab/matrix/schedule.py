@@ -77,7 +77,9 @@ class LabOptions:
 
     def broker_for(self, strategy: str) -> str | None:
         """Return the URL of the broker that ``strategy`` runs on."""
-        return self.rocketmq if self.rocketmq and strategy == HALF_MESSAGE.id else self.broker
+        if self.rocketmq and strategy == HALF_MESSAGE.id:
+            return self.rocketmq
+        return self.broker
 
     def selects(self, window: str, strategy: str) -> bool:
         """Return whether the options select this cell."""

@@ -272,7 +272,10 @@ class MemoryOutbox:
         """Make a dead letter due now with zero attempts. If it caused a hold, the hold starts draining."""
         with self.tables.lock:
             _, row = self._find_dead_letter(row_id, destination_no)
-            row.state, row.due_at, row.attempts, row.isolated_attempts = "RETRY", self.clock.now(), 0, 0
+            row.state = "RETRY"
+            row.due_at = self.clock.now()
+            row.attempts = 0
+            row.isolated_attempts = 0
             self._start_draining(row.ordering_key, row_id)
 
     def discard(self, row_id: int, destination_no: int = 0) -> None:
@@ -290,7 +293,8 @@ class MemoryOutbox:
     def _start_draining(self, ordering_key: OrderingKey, head_id: int) -> None:
         hold = self.tables.hold_on(ordering_key)
         if hold is not None and hold.head_id == head_id:
-            hold.mode, hold.due_at = "drain", None
+            hold.mode = "drain"
+            hold.due_at = None
 
     def _find_dead_letter(self, row_id: int, destination_no: int) -> tuple[DeliveryKey, ParkedDelivery]:
         return next(

@@ -252,13 +252,15 @@ class MemoryStore:
         if row.owner and row.in_flight_max_id:  # the owner crashed or lost its lease with events in flight
             row.crashes += 1
             row.recovery_max_id = max(row.recovery_max_id, min(row.in_flight_max_id, last_row_id))
-
         row.in_flight_max_id = 0  # 0 records that nothing is in flight
+
         if row.low_watermark > last_row_id:  # row IDs are reused after a database restore
             row.low_watermark = 0
 
         # The nonce tells two leases apart if a database restore causes a fencing token to be reused.
-        row.owner, row.token, row.nonce = self.relay_id, row.token + 1, next(self._tables.nonces)
+        row.owner = self.relay_id
+        row.token += 1
+        row.nonce = next(self._tables.nonces)
         self._extend_lease(row)
         lease = Lease(partition_no, row.token, row.nonce)
         return Partition(lease, row.low_watermark, row.recovery_max_id, row.crashes, [*self._holds({partition_no})])
@@ -267,7 +269,8 @@ class MemoryStore:
         if self._is_lease_current(progress.lease):
             self._save_progress(progress)
             row = self._tables.partitions[progress.lease.partition_no]
-            row.owner, row.leased_until = "", NEVER
+            row.owner = ""
+            row.leased_until = NEVER
 
     def _owns(self, partition_no: int) -> bool:
         row = self._tables.partitions.get(partition_no)
@@ -278,12 +281,15 @@ class MemoryStore:
         return row is not None and (row.owner, row.token, row.nonce) == (self.relay_id, lease.token, lease.nonce)
 
     def _extend_lease(self, row: PartitionRow) -> None:
-        row.leased_until, row.lease = self.outbox.clock.now() + timedelta(seconds=self.lease), self.lease
+        row.leased_until = self.outbox.clock.now() + timedelta(seconds=self.lease)
+        row.lease = self.lease
 
     def _save_progress(self, progress: Progress) -> None:
         row = self._tables.partitions[progress.lease.partition_no]
-        row.low_watermark, row.in_flight_max_id = progress.low_watermark, progress.in_flight_max_id
-        row.recovery_max_id, row.crashes = progress.recovery_max_id, progress.crashes
+        row.low_watermark = progress.low_watermark
+        row.in_flight_max_id = progress.in_flight_max_id
+        row.recovery_max_id = progress.recovery_max_id
+        row.crashes = progress.crashes
 
     # Delivery helpers (the caller holds the lock) -----------------------------------------------------------------
 

@@ -49,8 +49,10 @@ class Harness(ExitStack):
 
     def __init__(self, database: DatabaseSandbox, broker: BrokerSandbox, rounds: int) -> None:
         super().__init__()
-        self.database, self.broker = database, broker
-        self.shop, self.consumer_engine = self._engine(database.shop_url), self._engine(database.consumers_url)
+        self.database = database
+        self.broker = broker
+        self.shop = self._engine(database.shop_url)
+        self.consumer_engine = self._engine(database.consumers_url)
         self.alarms = [Alarm(str(uuid4()), f"sensor-{number}", 90) for number in range(rounds)]
         self.pending_faults = {alarm.event_id for alarm in self.alarms[::2]}
 

@@ -34,7 +34,10 @@ Task = Mapping[str, Any]
 ABNORMAL_EXIT_STATUS: Final = 70
 """The exit status of a child that could not start, or whose parent has exited. This is EX_SOFTWARE in sysexits.h."""
 
-STDIN, STDOUT, STDERR = 0, 1, 2  # file descriptors
+# File descriptors
+STDIN = 0
+STDOUT = 1
+STDERR = 2
 
 MAX_LOG_BYTES: Final = 2_000_000
 """A child empties its log on start if the log exceeds this size, so that many restarts cannot fill the disk."""
@@ -55,7 +58,8 @@ _current_event = _CurrentEvent()
 @contextmanager
 def event_context(event_id: str) -> Iterator[None]:
     """Attribute the points that this thread reaches inside the block to ``event_id``."""
-    previous_id, _current_event.id = _current_event.id, event_id
+    previous_id = _current_event.id
+    _current_event.id = event_id
     try:
         yield
     finally:

@@ -64,6 +64,7 @@ class Process:
         self.exit: Exit | None = None
         self.frozen = False
         self.reached: list[Reached] = []
+
         self._signal = send_signal
         self._check = check
         self._changed = threading.Condition()

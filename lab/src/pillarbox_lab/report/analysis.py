@@ -129,8 +129,9 @@ def by_severity(outcomes: Iterable[FaultResult]) -> list[FaultResult]:
 def outcome_counts(cell: CellResult) -> dict[FaultResult, int]:
     """Count the events per observed outcome, worst first. NOTHING is included only if there is no other outcome."""
     anomalies: list[FaultResult] = [outcome for outcome in SEVERITY if outcome is not FaultResult.NOTHING]
-    counts = {outcome: count for outcome in anomalies if (count := cell.count(outcome))}
-    return counts or {FaultResult.NOTHING: len(cell.verdicts)}
+    counts = {outcome: cell.count(outcome) for outcome in anomalies}
+    observed = {outcome: count for outcome, count in counts.items() if count}
+    return observed or {FaultResult.NOTHING: len(cell.verdicts)}
 
 
 def count_clean(cell: CellResult) -> int:

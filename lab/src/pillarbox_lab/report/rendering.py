@@ -64,7 +64,9 @@ def _html_environment(language: str) -> Environment:
         if isinstance(value, TranslatableText):
             value = translate_text(value, language)
 
-        return phrases.make_printable(value) if isinstance(value, str) and not isinstance(value, Markup) else value
+        if isinstance(value, str) and not isinstance(value, Markup):
+            return phrases.make_printable(value)
+        return value
 
     environment = _create_environment(finalize, autoescape=True)
     environment.globals.update(language=language, HTML_FILES=HTML_FILES, _=gettext, ngettext=ngettext)
@@ -87,6 +89,7 @@ def _create_environment(finalize: Callable[[Any], object], *, autoescape: bool) 
         keep_trailing_newline=True,
         auto_reload=False,
     )
+
     environment.globals.update(
         analysis=analysis,
         phrases=phrases,
@@ -107,6 +110,7 @@ def _create_environment(finalize: Callable[[Any], object], *, autoescape: bool) 
         not_visible=lambda value: isinstance(value, NotVisible),
         list=lambda value: isinstance(value, list | tuple),
     )
+
     return environment
 
 

@@ -82,7 +82,6 @@ def broker_sandbox(url: str | None, cell: str) -> Iterator[BrokerSandbox]:
 
         with database_broker_sandbox(cell) as local_sandbox:
             yield local_sandbox
-
         return
 
     broker = _broker_name(url)

@@ -125,6 +125,7 @@ class DatabaseSandbox:
         ``relay_isolation_level`` is the isolation level that Pillarbox sets for relays and the inbox.
         """
         relay_isolation_level = self._read(lambda shop, _: shop.get_isolation_level())
+
         engine = create_plain_engine(self.shop_url)
         try:
             with engine.connect() as connection, connection.begin():
@@ -226,7 +227,8 @@ def server_sandbox(url: str, cell: str) -> Iterator[DatabaseSandbox]:
 @contextmanager
 def _set_up_sandbox(dialect: ServerDialect | Sqlite, shop_url: str, consumers_url: str) -> Iterator[DatabaseSandbox]:
     """Create the tables in two empty databases and yield their sandbox. Close all connections on exit."""
-    shop, consumers = (create_own_engine(url, pool_size=2) for url in (shop_url, consumers_url))
+    shop = create_own_engine(shop_url, pool_size=2)
+    consumers = create_own_engine(consumers_url, pool_size=2)
     try:
         install(shop, ["outbox"])
         with_timestamp_defaults(application_tables, shop.dialect.name).create_all(shop)

@@ -51,7 +51,8 @@ class Postgres:
             readers = "SELECT pg_terminate_backend(active_pid, 10000) FROM pg_replication_slots WHERE database = :name"
             connection.execute(text(readers), {"name": name})
 
-        force = " WITH (FORCE)" if (connection.dialect.server_version_info or (0,)) >= (13,) else ""
+        version = connection.dialect.server_version_info or (0,)
+        force = " WITH (FORCE)" if version >= (13,) else ""
         connection.exec_driver_sql(f'DROP DATABASE IF EXISTS "{name}"{force}')
 
     def list_databases(self, connection: Connection, prefix: str) -> Mapping[str, bool]:

@@ -127,6 +127,7 @@ class KafkaSandbox:
         answer = wait_for_result(
             self._admin.list_consumer_group_offsets([request], request_timeout=REQUEST_TIMEOUT)[consumer]
         )
+
         committed = {
             partition.partition: partition.offset if partition.offset >= 0 else None
             for partition in answer.topic_partitions
@@ -287,5 +288,6 @@ def _read_to_end(reader: Consumer, topic: str) -> Iterator[Message]:
 
 def _to_record(message: Message) -> Record:
     position = f"{message.topic()}[{message.partition()}]@{message.offset()}"
-    headers, (timestamp_type, timestamp) = text_headers(message), message.timestamp()
+    headers = text_headers(message)
+    timestamp_type, timestamp = message.timestamp()
     return Record(EventId(headers.get("id", position)), position, headers, timestamp / 1000 if timestamp_type else None)

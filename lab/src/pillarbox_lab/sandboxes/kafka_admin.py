@@ -48,10 +48,11 @@ def find_conflicting_names(url: str, prefix: str) -> list[str]:
     """Return the topics whose names start with ``prefix`` but that the lab did not create."""
     _, admin = connect(url)
     names = sorted(name for name in fetch_metadata(admin).topics if name.startswith(prefix))
-    bases = {base for name in names if (base := reserved_base_name(name)) is not None and base in names}
-    owned = {
-        base for base, marker in _read_markers(admin, bases).items() if marker == _marker_value(base)
-    } | locally_reserved_names()
+
+    base_names = [reserved_base_name(name) for name in names]
+    bases = {base for base in base_names if base is not None and base in names}
+    marked = {base for base, marker in _read_markers(admin, bases).items() if marker == _marker_value(base)}
+    owned = marked | locally_reserved_names()
     return [name for name in names if not belongs_to(name, owned)]
 
 

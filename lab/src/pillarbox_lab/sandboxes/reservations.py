@@ -153,7 +153,9 @@ def reserved_base_name(name: str) -> str | None:
     if match is None:
         return None
     suffix = name[match.end() :]
-    return match.group() if not suffix or suffix.startswith(("_", ".")) else None
+    if not suffix or suffix.startswith(("_", ".")):
+        return match.group()
+    return None
 
 
 def belongs_to(name: str, bases: Collection[str]) -> bool:
@@ -229,8 +231,6 @@ def _read_journal(path: Path) -> Reservation | None:
     except (OSError, ValueError, KeyError, TypeError):  # killed while writing, so no resource was created yet
         return None
 
-    return (
-        reservation
-        if reservation.name == path.stem and reserved_base_name(reservation.name) == reservation.name
-        else None
-    )
+    if reservation.name == path.stem and reserved_base_name(reservation.name) == reservation.name:
+        return reservation
+    return None

@@ -119,7 +119,6 @@ def send_request(server: Address, request: Request, **fields: object) -> Respons
 
     if response["code"] in _NOT_FOUND_CODES:
         return Response({}, b"")
-
     if response["code"] != 0:
         reason = f"{response.get('remark')} ({response['code']})"
         raise BrokerUnavailableError(f"{server_name} rejected {request.name}: {reason}.", fix=fix)

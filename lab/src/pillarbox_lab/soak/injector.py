@@ -61,7 +61,8 @@ class CommandRunner:
         self._last_submitted = self._executor.submit(self._run, index)
 
     def _run(self, index: int) -> None:
-        (command, arguments), started = self._commands[index], time.monotonic()
+        command, arguments = self._commands[index]
+        started = time.monotonic()
         try:
             with self._log.open("ab") as log:
                 self._process = subprocess.Popen(

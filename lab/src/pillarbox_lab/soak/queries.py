@@ -141,9 +141,9 @@ class ProgressMonitor:
             with suppress(SQLAlchemyError):
                 waiting = _count_waiting(self._shop)
                 written = _fetch_int(self._shop, _LAST_WRITTEN_SQL)
-                self.samples.append(
-                    Sample(time.time(), waiting, written, _fetch_int(self._consumers, _LAST_APPLIED_SQL))
-                )
+                sampled_at = time.time()
+                applied = _fetch_int(self._consumers, _LAST_APPLIED_SQL)
+                self.samples.append(Sample(sampled_at, waiting, written, applied))
 
 
 def _count_waiting(engine: Engine) -> int:

@@ -92,7 +92,6 @@ def render_terminal(result: SoakResult) -> Group:
     kills = Table(title="Kills", title_justify="left")
     for column in ("role", "fault point"):
         kills.add_column(column)
-
     kills.add_column("times", justify="right")
     for (role, point), times in result.kills_by_point.items():
         kills.add_row(role, point, str(times))
@@ -129,7 +128,6 @@ def _markdown_lines(result: SoakResult) -> Iterator[str]:
     )
     for link, reason in result.unavailable_links.items():
         yield f"No network faults were injected on the {link} connection: {reason}."
-
     yield ""
     yield from _timeline_chart(result)
     if result.evidence:

@@ -98,7 +98,9 @@ class Supervisor:
         if slot is None or slot.process is None:
             return False
 
-        slot.fault, slot.force_at, slot.forced = fault, time.monotonic(), False
+        slot.fault = fault
+        slot.force_at = time.monotonic()
+        slot.forced = False
         if fault.point is None or slot.thaw_at is not None:
             self._signal_now(slot)
         else:
@@ -163,7 +165,8 @@ class Supervisor:
             return
 
         self._record(TimelineEntry(time.time(), "freeze", slot.name, _fault_location(slot), fault.seconds))
-        slot.fault, slot.thaw_at = None, now + fault.seconds
+        slot.fault = None
+        slot.thaw_at = now + fault.seconds
 
     def _on_exit(self, slot: Slot, cause: str, now: float) -> None:
         killed = cause == "signal 9" and slot.fault is not None and slot.fault.action == "kill"

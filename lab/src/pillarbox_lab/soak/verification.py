@@ -147,6 +147,7 @@ def verify(rows: ServerRows, *, ordered: bool = True, disruptions: Sequence[Disr
         *_check_order(records),
         *(_check_applied_order(rows) if ordered else ()),
     )
+
     return Verification(
         business=len(rows.business),
         events=len(rows.outbox),
@@ -215,7 +216,6 @@ def _check_tables(rows: ServerRows) -> Iterator[Finding]:
     yield from _find_unpaired(set(rows.applied), set(rows.inbox), "an effect", "an inbox record")
     for event_id, state in rows.pending.items():
         yield Finding("unfinished", event_id, f"The event is still {state} in the outbox at the end of the test.")
-
     for event_id, state in rows.parked.items():
         yield Finding("unfinished", event_id, f"The event is still parked as {state} at the end of the test.")
 
