@@ -91,7 +91,6 @@ def parser() -> argparse.ArgumentParser:
     commands = root.add_subparsers(required=True, metavar="COMMAND")
     for command in COMMANDS:
         command.add_parser(commands)
-
     for subparser in commands.choices.values():
         subparser.add_argument("--json", action="store_true", help="print all results and machine details as JSON")
 

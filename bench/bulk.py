@@ -101,7 +101,6 @@ class Filler:
 
         for table in TABLES:
             self._execute(ANALYZE[self._connection.dialect.name].format(table))
-
         self._connection.commit()
 
     def _prepare(self) -> None:
@@ -184,12 +183,14 @@ def insert_hold(url: str, destination: str, *, event_id: int = 1) -> None:
     name = "order-0000"
     key_hash = hash_of(name)
     destination_hash = hash_of(destination)
+
     engine = create_engine(url)
     try:
         with engine.begin() as connection:
             now = NOW["mysql" if connection.dialect.name == "mariadb" else connection.dialect.name]
             hashes = {"no": partition_of(key_hash), "key": key_hash, "destination_hash": destination_hash}
             parameters = hashes | {"id": event_id, "to": destination}
+
             connection.execute(text("DELETE FROM pillarbox_receipt WHERE id = :id"), parameters)
             connection.execute(
                 text(

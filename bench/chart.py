@@ -44,7 +44,8 @@ def bar_chart(
     body = [_text(MARGIN, 26, title, "title"), _text(MARGIN, 45, subtitle)]
     y = 45
     for heading, bars in groups.items():
-        scale = (WIDTH - LABEL_WIDTH - VALUE_WIDTH) / (largest if same_scale else max(bar.value for bar in bars))
+        longest = largest if same_scale else max(bar.value for bar in bars)
+        scale = (WIDTH - LABEL_WIDTH - VALUE_WIDTH) / longest
         y += ROW_HEIGHT + 10
         body.append(_text(MARGIN, y, heading, "group"))
         for bar in bars:

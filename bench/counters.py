@@ -57,7 +57,6 @@ def dedicated_account(url: str) -> Iterator[str]:
     finally:
         with engine.begin() as connection:
             connection.exec_driver_sql(f"DROP USER IF EXISTS {name}@'127.0.0.1'")
-
         engine.dispose()
 
 
@@ -75,7 +74,9 @@ class Counters:
         if self.kind == "sqlite":
             return {}
         with self._engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
-            return _postgres(connection) if self.kind == "postgresql" else _mysql(connection, self._user or "")
+            if self.kind == "postgresql":
+                return _postgres(connection)
+            return _mysql(connection, self._user or "")
 
     def session_cpu_seconds(self) -> dict[int, float]:
         """Return the CPU time of each server thread that serves the measured process. Linux and local servers only."""
@@ -122,7 +123,9 @@ def difference(after: Counts, before: Counts) -> dict[str, int]:
 def per_event(counts: Counts, events: int) -> dict[str, float]:
     """Divide the counters by ``events``. ``rows_examined`` covers only reads of ``pillarbox_ready``."""
     names = ("commits", "rows_written", "rows_inserted", "rows_updated", "rows_deleted", "rows_examined")
-    return {name: round(counts[name] / events, 4) for name in names} if counts else {}
+    if counts:
+        return {name: round(counts[name] / events, 4) for name in names}
+    return {}
 
 
 def _postgres(connection: Connection) -> Counts:

@@ -16,7 +16,9 @@ LISTENING = "0A"
 
 def server_pids(url: str) -> list[int]:
     """Return the PIDs that listen on the URL's local ports. Only root can see other users' processes."""
-    return [pid for port in re.findall(r"(?:127\.0\.0\.1|localhost):(\d+)", url) if (pid := _listener(int(port)))]
+    ports = re.findall(r"(?:127\.0\.0\.1|localhost):(\d+)", url)
+    pids = [_listener(int(port)) for port in ports]
+    return [pid for pid in pids if pid]
 
 
 def cpu_seconds(pids: Iterable[int]) -> float:

@@ -49,7 +49,6 @@ def fill(
 
     for table in outbox_metadata.sorted_tables:
         connection.execute(text(ANALYZE.get(connection.dialect.name, "ANALYZE {}").format(table.name)))
-
     connection.commit()
 
 
@@ -63,6 +62,7 @@ def event_rows(ids: range, destination: str, payload: bytes, keys: int) -> Itera
     """Yield ``pillarbox_event`` rows that cycle through ``keys`` aggregates."""
     new_id = EventIdGenerator().new
     now = datetime.now(UTC)
+
     for number in ids:
         aggregate = f"order-{number % keys:04d}"
         yield {

@@ -43,7 +43,8 @@ def render_speed(results: Results, language: Language) -> str:
     handlers = handlers_report.read_figures(results["handlers-session"])
     latencies = handlers_report.read_figures(results["handlers-latency"])
     # No other library is part of this recording.
-    ordered, unordered = (scale["results"][setup][-1]["rate"] for setup in ("rabbitmq", "competing"))
+    ordered = scale["results"]["rabbitmq"][-1]["rate"]
+    unordered = scale["results"]["competing"][-1]["rate"]
     figures = (
         (relay, max(debezium), ",.0f"),
         (handlers["Pillarbox, sync"].value, handlers["PgQueuer, with an inbox"].value, ",.0f"),

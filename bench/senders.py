@@ -65,7 +65,6 @@ def debezium(connect: str, url: str, broker: Broker, *, side: str) -> Iterator[S
             before = broker.arrived()
             with engine.begin() as connection:
                 write(connection, outbox_event, [row | {"event_type": WARM_UP_TYPE}])
-
             wait_for_count(broker.arrived, before + 1)
 
         manager.connector.stop()
@@ -73,7 +72,6 @@ def debezium(connect: str, url: str, broker: Broker, *, side: str) -> Iterator[S
     finally:
         if manager.connector.settings() is not None:
             manager.connector.delete()
-
         delete_topics_of(manager.name, broker.url)
         engine.dispose()
 

@@ -150,11 +150,13 @@ def _rabbitmq() -> Iterator[Broker]:
         parameters = pika.URLParameters(vhost_url)
         parameters.heartbeat = 0  # This connection is not polled during a drain.
         connection = pika.BlockingConnection(parameters)
+
         try:
             channel = connection.channel()
             channel.exchange_declare(name, "topic", durable=True)
             channel.queue_declare(name, durable=True, arguments={"x-queue-type": "quorum"})
             channel.queue_bind(name, name, "#")
+
             yield Broker(vhost_url, name, lambda: _queue_length(channel, name))
             channel.queue_delete(name)
             channel.exchange_delete(name)

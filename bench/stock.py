@@ -104,7 +104,6 @@ def find_keys_out_of_order(order_keys: Sequence[int], effects: Iterable[tuple[in
         expected = waiting[key].popleft() if waiting[key] else None
         if number != expected or ended_at - sleep < last_ended_at.get(key, -inf):
             wrong.add(key)
-
         last_ended_at[key] = ended_at
 
     return wrong

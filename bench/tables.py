@@ -74,12 +74,16 @@ def recorded_table(headings: Row, summaries: Sequence[Summary], rows_of: Callabl
     """Return a table with a note about its recording. If the recordings differ, each row refers to its own note."""
     notes = list(dict.fromkeys(map(describe_recording, summaries)))
     marks = {note: f"<sup>{number}</sup>" if len(notes) > 1 else "" for number, note in enumerate(notes, 1)}
-    rows = [
-        (label and label + marks[describe_recording(summary)], *cells)
-        for summary in summaries
-        for label, *cells in rows_of(summary)
-    ]
-    return "\n\n".join([markdown_table(headings, rows), *(f"{mark} {note}".strip() for note, mark in marks.items())])
+
+    rows = []
+    for summary in summaries:
+        mark = marks[describe_recording(summary)]
+        for label, *cells in rows_of(summary):
+            marked_label = label + mark if label else label
+            rows.append((marked_label, *cells))
+
+    footnotes = [f"{mark} {note}".strip() for note, mark in marks.items()]
+    return "\n\n".join([markdown_table(headings, rows), *footnotes])
 
 
 def describe_recording(summary: Summary) -> str:

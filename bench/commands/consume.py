@@ -92,10 +92,11 @@ def compare(broker: str, engine: Engine, options: argparse.Namespace) -> dict[st
                 rounds[side].append(measure(raw_consumer.consume if side == "raw" else consume, subscription))
                 log_progress(f"{broker}, {side}: {rounds[side][-1].events_per_second:,.0f} events/s")
 
-    medians = {
-        field: {side: round(median(getattr(result, field) for result in rounds[side]), 1) for side in SIDES}
-        for field in Round._fields
-    }
+    medians = {}
+    for field in Round._fields:
+        values = {side: [getattr(result, field) for result in rounds[side]] for side in SIDES}
+        medians[field] = {side: round(median(values[side]), 1) for side in SIDES}
+
     rates = medians["events_per_second"]
     every_round = {side: [round(result.events_per_second, 1) for result in rounds[side]] for side in SIDES}
     return {**medians, "rates": every_round, "ratio": round(rates["product"] / rates["raw"], 3)}
@@ -128,7 +129,8 @@ def measure(side: Callable[[Subscription], None], subscription: Subscription) ->
     if rows != distinct or rows != subscription.events:
         raise RuntimeError(f"{subscription.events} events produced {rows} rows, for {distinct} distinct events")
 
-    (start, start_cpu), (end, end_cpu) = min(starts), max(ends)
+    start, start_cpu = min(starts)
+    end, end_cpu = max(ends)
     return Round(rows / (end - start), (end_cpu - start_cpu) / rows * 1e6, rows / len(ends))
 
 
@@ -200,6 +202,7 @@ def publish(url: str, destination: str, events: int) -> None:
     new_id = EventIdGenerator().new
     now = datetime.now(UTC)
     template = Message("", "order.created", 1, "order", None, None, now, None, JSON, b"", destination, None)
+
     with closing(open_publisher(url, timeout=60)) as publisher:
         for start in range(0, events, 1_000):
             messages = [

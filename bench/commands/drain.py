@@ -135,7 +135,6 @@ def run_once(task: Task, side: Side, *, profile: bool = False) -> Figures:
         with count_database_work(url) as (account_url, work):
             job = Job(side, account_url, broker.url, broker.destination, task.batch, profile, task.one_at_a_time)
             figures = measure(job)
-
         figures = replace(figures, work=per_event(work, events))
         verify(url, events)
         wait_for_arrival(broker, events)
@@ -243,6 +242,8 @@ def format_table(summary: dict[str, Any]) -> str:
 
     if summary["unordered_ratio"]:
         lines.append(f"unordered : in order {summary['unordered_ratio']:.2f}")
-
     lines.append(f"ratio {summary['ratio']:.2f}" if summary["ratio"] else "one side only")
-    return "\n".join([*lines, *([summary["profile"]] if "profile" in summary else [])])
+    if "profile" in summary:
+        lines.append(summary["profile"])
+
+    return "\n".join(lines)

@@ -38,6 +38,7 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
     results = {name: measure_with_history(options, sent) for name, sent in (("without", 0), ("with", options.sent))}
     before = results["without"]["milliseconds"]
     after = results["with"]["milliseconds"]
+
     return {
         "bench": "history",
         "database": options.database,

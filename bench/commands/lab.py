@@ -58,7 +58,6 @@ def run(options: argparse.Namespace) -> Summary:
     command += [f"--strategy={strategy}" for strategy in options.strategies]
     if OUTPUT.exists():
         shutil.rmtree(OUTPUT)
-
     OUTPUT.mkdir(parents=True)
     subprocess.run(command, stdout=sys.__stderr__, check=True)
     if options.publish:

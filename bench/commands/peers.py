@@ -68,7 +68,8 @@ def compare_latency(options: argparse.Namespace, broker: str) -> Summary:
         if "sparse" in options.cases:
             rounds = [measure_sparse(pipelines, options.sparse_events) for _ in range(options.rounds)]
             cases["sparse"] = {"events": options.sparse_events} | summarize(rounds)
-            on_mysql, on_postgres = (cases["sparse"]["median"][side.name] for side in (PILLARBOX_ON_MYSQL, PILLARBOX))
+            on_mysql = cases["sparse"]["median"][PILLARBOX_ON_MYSQL.name]
+            on_postgres = cases["sparse"]["median"][PILLARBOX.name]
             cases["sparse"]["mysql_ratio"] = round(on_mysql["p50_ms"] / on_postgres["p50_ms"], 2)
             log_progress(f"sparse: {cases['sparse']['median']}")
 
@@ -122,10 +123,13 @@ def _alternate(items: Sequence[T], rounds: int) -> Iterator[Sequence[T]]:
 
 def summarize(rounds: Sequence[Round]) -> Summary:
     """Take the median of each figure. ``ratio`` divides Pillarbox's median by that of the best peer for the figure."""
-    medians = {
-        name: {key: median(figures[name][key] for figures in rounds if key in figures[name]) for key in first}
-        for name, first in rounds[0].items()
-    }
+    medians: dict[str, Figures] = {}
+    for name, first in rounds[0].items():
+        medians[name] = {}
+        for key in first:
+            values = [figures[name][key] for figures in rounds if key in figures[name]]
+            medians[name][key] = median(values)
+
     peers = [medians[peer.name] for peer in PEERS if peer.name in medians]
     choose_best = {"p50_ms": min, "p99_ms": min, "events_per_second": max}
     ratio = {

@@ -86,7 +86,6 @@ def record_result(benchmark: Run) -> str:
     summary["commit"] = _git("rev-parse", "--short=8", "HEAD").stdout.strip()
     if summary["bench"] in ("history", "week"):  # They check the CPU again after they have filled the tables.
         busy = summary["machine"]["busy_before"]
-
     summary["machine"]["busy_before"] = busy
     (RESULTS / f"{benchmark.name}.json").write_text(json.dumps(summary, indent=1) + "\n")
     return duration if busy <= MAX_IDLE_UTILIZATION else f"{duration}, but the CPU was {busy:.0%} BUSY"

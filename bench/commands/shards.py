@@ -47,7 +47,6 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
         for url in urls:
             install_tables(url)
             bulk(url, BulkSpec(0, _EVENTS_PER_SHARD, broker.destination, 300))
-
         log_progress(f"{len(urls)} outboxes are ready")
         cases = {"one": urls[:1], "all": urls}
         _time_status(urls[:1], broker)  # The first run compiles the modules.

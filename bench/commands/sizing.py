@@ -95,7 +95,9 @@ def measure_traffic(engine: Engine, events: int, *, with_session: bool) -> dict[
             _add_events(engine, 1)
             wait_until(lambda: all(consumer.stats.applied for consumer in consumers), 60)
             time.sleep(_STATISTICS_DELAY if engine.dialect.name == "postgresql" else 1)
-            before, round_trips.value, started_at = _read_counters(engine), 0, time.monotonic()
+            before = _read_counters(engine)
+            round_trips.value = 0
+            started_at = time.monotonic()
             for number in range(events):
                 time.sleep(max(0.0, started_at + number / RATE - time.monotonic()))
                 _add_events(engine, 1)

@@ -176,15 +176,16 @@ class SideRunner:
 
 def summarize(rounds: dict[str, list[Figures]]) -> dict[str, Any]:
     """Return each side's medians. ``ratio`` is the relay's value divided by each other side's."""
-    medians = {
-        side: {name: median(result[name] for result in results) for name in results[0]}
-        for side, results in rounds.items()
-    }
-    ratio = {
-        side: {name: round(medians["polling"][name] / other[name], 3) for name in COLUMNS[:3] if name in other}
-        for side, other in medians.items()
-        if side != "polling" and "polling" in medians
-    }
+    medians = {}
+    for side, results in rounds.items():
+        medians[side] = {name: median(result[name] for result in results) for name in results[0]}
+
+    ratio = {}
+    for side, other in medians.items():
+        if side != "polling" and "polling" in medians:
+            measured = [name for name in COLUMNS[:3] if name in other]
+            ratio[side] = {name: round(medians["polling"][name] / other[name], 3) for name in measured}
+
     return {"median": medians, "ratio": ratio, "every_round": rounds}
 
 

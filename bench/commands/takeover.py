@@ -68,7 +68,6 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
     starting = Semaphore(2)
     with ThreadPoolExecutor(MAX_CONCURRENT_ROUNDS) as pool:
         futures = {case: [pool.submit(run_round, case, starting) for _ in range(options.rounds)] for case in cases}
-
     seconds = {case: [future.result() for future in rounds] for case, rounds in futures.items()}
     results: list[dict[str, Any]] = [
         {**case._asdict(), "median_seconds": statistics.median(values), "seconds": values}

@@ -85,6 +85,7 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
     rounds = sorted((run_round(options) for _ in range(options.rounds)), key=lambda result: _ratio(result[0], "with"))
     seconds, cpu_seconds = rounds[len(rounds) // 2]
     medians = {kind: median(durations) * 1e6 for kind, durations in seconds.items()}
+
     return {
         "bench": "write",
         "database": options.database,

@@ -39,7 +39,8 @@ class Pipeline:
 
     def send(self, count: int) -> float:
         """Commit events in one transaction, and return the seconds from the commit until the last handler ended."""
-        first, self.written = self.written, self.written + count
+        first = self.written
+        self.written += count
         ((began_at, committed_at),) = self.writer.request((first, count, count, 0), TIMEOUT)
         self._wait_until(lambda: self.log.stat().st_size >= self.written * RECORD.size, interval=0.02)
         ended_at = max(at for _, at in RECORD.iter_unpack(self.log.read_bytes()[first * RECORD.size :]))

@@ -41,7 +41,6 @@ async def open_writer(database: str, queue: str) -> Write:
             with cursor.copy("COPY message FROM STDIN") as copy:
                 for number in numbers:
                     copy.write_row((number, key_of(number), json.dumps(payload_of(number))))
-
             cursor.execute("ANALYZE message")  # Otherwise the worker would keep its plan for an empty table.
             cursor.execute("NOTIFY message")
 

@@ -59,7 +59,6 @@ async def _work(worker: Worker) -> None:
         async with AsyncSession(engine) as session, session.begin():  # It takes a connection at its first statement.
             if worker.reads:
                 await session.execute(QUERY)
-
             await wait()
             if not worker.has_inbox or await session.scalar(INBOX_STATEMENT, {"event_id": event_id}):
                 await session.execute(STATEMENT, {"number": number})

@@ -68,7 +68,6 @@ def _sync_handler(worker: Worker) -> Callable[..., Any]:
     def handle(event: Received[Any]) -> None:
         if worker.waits:
             time.sleep(WAIT_SECONDS)
-
         record(event.payload)
 
     def handle_with_session(event: Received[Any], session: Session) -> None:
@@ -76,7 +75,6 @@ def _sync_handler(worker: Worker) -> Callable[..., Any]:
             session.execute(QUERY)
         if worker.waits:
             time.sleep(WAIT_SECONDS)
-
         session.execute(STATEMENT, {"number": event.payload["number"]})
         record(event.payload)
 
@@ -98,7 +96,6 @@ def _async_handler(worker: Worker) -> Callable[..., Any]:
     async def handle(event: Received[Any]) -> None:
         if worker.waits:
             await asyncio.sleep(WAIT_SECONDS)
-
         record(event.payload)
 
     async def handle_with_session(event: Received[Any], session: AsyncSession) -> None:
@@ -106,7 +103,6 @@ def _async_handler(worker: Worker) -> Callable[..., Any]:
             await session.execute(QUERY)
         if worker.waits:
             await asyncio.sleep(WAIT_SECONDS)
-
         await session.execute(STATEMENT, {"number": event.payload["number"]})
         record(event.payload)
 

@@ -28,6 +28,7 @@ def render_charts(summary: Summary) -> dict[str, str]:
         label: _bars(_medians(summary[case], figure), highest_first=False)
         for (case, figure), label in LATENCIES.items()
     }
+
     backlog = summary["backlog"]
     finalists = _medians(backlog, "events_per_second")
     eliminated = {name: rate for name, rate in _backlog_rates(backlog).items() if name not in finalists}
@@ -38,6 +39,7 @@ def render_charts(summary: Summary) -> dict[str, str]:
             _medians(backlog["classic"], "events_per_second"), highest_first=True
         ),
     }
+
     charts = (
         bar_chart(
             "Milliseconds from commit to consumer",
@@ -78,10 +80,13 @@ def describe_run(summary: Summary) -> str:
     sparse_p50, steady_p50, steady_p99 = (summary[case]["ratio"][figure] for case, figure in LATENCIES)
     reordered = {name: figures["reordered"] for name, figures in backlog["median"].items()}
     versions = ", ".join(f"{name} {version}" for name, version in summary["peers"].items())
+
     on_mysql = summary["sparse"]["median"][PILLARBOX_ON_MYSQL.name]["p50_ms"]
     from_begin = _medians(summary["sparse"], "p50_from_begin_ms")
     quickest = min(summary["peers"], key=from_begin.__getitem__)
-    on_quorum, on_classic = (case["ratio"]["events_per_second"] for case in (backlog, backlog["classic"]))
+    on_quorum = backlog["ratio"]["events_per_second"]
+    on_classic = backlog["classic"]["ratio"]["events_per_second"]
+
     return (
         f"In the first three rows, Pillarbox's latency is {sparse_p50:.1f}, {steady_p50:.1f} and {steady_p99:.1f} times"
         f" that of the best other library. On MySQL, its median for one event every 3 s is {on_mysql:,.1f} ms."

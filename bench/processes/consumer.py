@@ -40,7 +40,6 @@ def _kafka(config: ChildConfig, arrivals: Arrivals, ready: threading.Event, stop
     partitions = [TopicPartition(topic, n) for n in consumer.list_topics(topic, timeout=10).topics[topic].partitions]
     for partition in partitions:
         partition.offset = consumer.get_watermark_offsets(partition, timeout=10)[1]
-
     consumer.assign(partitions)
     consumer.poll(0.2)
     ready.set()
@@ -68,5 +67,4 @@ def _rabbitmq(config: ChildConfig, arrivals: Arrivals, ready: threading.Event, s
     ready.set()
     while not stop.is_set():
         connection.process_data_events(0.1)
-
     connection.close()

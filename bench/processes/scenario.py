@@ -28,7 +28,6 @@ def main(config: ChildConfig) -> None:
         events = [Event(payload, type="order.created", aggregate=("order", key)) for key in keys]
         with engine.begin() as connection:
             app.outbox.add_all(connection, events, to="orders")
-
         reply("committed")
 
 

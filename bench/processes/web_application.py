@@ -23,7 +23,8 @@ class Shop:
     """The part that both applications share."""
 
     def __init__(self) -> None:
-        self.url, routes = os.environ["PILLARBOX_DATABASE"], {"order.placed": os.environ["BENCH_DESTINATION"]}
+        self.url = os.environ["PILLARBOX_DATABASE"]
+        routes = {"order.placed": os.environ["BENCH_DESTINATION"]}
         self.pillarbox = Pillarbox(self.url, broker=os.environ["PILLARBOX_BROKER"], routes=routes)
         self._relay = ExitStack()
 
@@ -49,7 +50,6 @@ def create_flask() -> Flask:
         with engine.begin() as connection:
             for query in QUERIES:
                 connection.scalar(query)
-
             return str(shop.pillarbox.add(connection, new_event()).id)
 
     return app
@@ -66,7 +66,6 @@ def create_fastapi() -> FastAPI:
         async with engine.begin() as connection:
             for query in QUERIES:
                 await connection.scalar(query)
-
             return str((await shop.pillarbox.add(connection, new_event())).id)
 
     return app

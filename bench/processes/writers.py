@@ -48,7 +48,8 @@ def main(config: ChildConfig) -> None:
     writers = [Writer(config["database"], config["destination"], payload) for _ in range(count)]
     producer = _producer(config) if config.get("direct") else None
     for writer in writers:
-        writer.producer, writer.notifies = producer, config.get("wake", True)
+        writer.producer = producer
+        writer.notifies = config.get("wake", True)
 
     reply("ready")
     next(parent_requests())
@@ -60,7 +61,6 @@ def main(config: ChildConfig) -> None:
     ]
     for thread in threads:
         thread.start()
-
     for thread in threads:
         thread.join()
 

@@ -32,6 +32,7 @@ class RawKafka:
             }
         )
         self._producer.list_topics(timeout=TIMEOUT)
+
         self._positions: list[Position] = [NO_POSITION] * batch
         self._reports = [self._report_to(slot) for slot in range(batch)]
         self._unconfirmed = self._count = 0

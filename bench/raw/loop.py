@@ -90,7 +90,6 @@ def drain(database: RawDatabase, broker: RawBroker, batch: int, watch: Stopwatch
     while rows:
         with watch.measure("publish"):
             broker.start(rows)
-
         _settle(database, previous, watch)
         next_rows = _take(database, batch, watch)
         with watch.measure("publish"):

@@ -56,7 +56,8 @@ class RawPostgres:
 
     def __init__(self, url: str, *, ahead: bool = True) -> None:
         self._cursor = connect(url).cursor(binary=True)
-        self._token, self._nonce = 1, time.time_ns()
+        self._token = 1
+        self._nonce = time.time_ns()
         self._reader = PartitionReader(self._read, self._read_all, ahead)
         self._cursor.execute(
             "INSERT INTO pillarbox_partition (partition_no, owner, token, nonce)"

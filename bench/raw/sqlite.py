@@ -29,7 +29,8 @@ class RawSQLite:
 
     def __init__(self, url: str, *, ahead: bool = True) -> None:
         self._connection = connect(url)
-        self._token, self._nonce = 1, time.time_ns()
+        self._token = 1
+        self._nonce = time.time_ns()
         self._reader = PartitionReader(self._read, self._read_all, ahead)
         self._connection.execute(
             "INSERT OR REPLACE INTO pillarbox_partition (partition_no, owner, token, nonce)"
@@ -60,11 +61,14 @@ class RawSQLite:
             f" in_flight_max_id = ? WHERE partition_no = ? AND owner = '{OWNER}' AND token = ? AND nonce = ?"
         )
         last = last_ids(rows)
+
         self._connection.execute("BEGIN IMMEDIATE")
         fenced = execute_many(fence, [(number, no, self._token, self._nonce) for no, number in last.items()]).rowcount
         check_row_count(fenced, len(last))
+
         delete = "DELETE FROM pillarbox_ready WHERE partition_no = ? AND id = ? AND destination_no = 0"
         check_row_count(execute_many(delete, [row[:2] for row in rows]).rowcount, len(rows))
+
         pairs = zip(rows, positions, strict=True)
         execute_many(RECEIPT, [(row[1], self._token, *position) for row, position in pairs])
         self._connection.execute("COMMIT")
