@@ -102,7 +102,11 @@ def _print_outcome(outcome: StartResult) -> None:
 
 def _status_of(outcomes: list[StartResult]) -> int:
     states = {outcome.state for outcome in outcomes}
-    return FAILED if "failed" in states else PACKAGES_MISSING if "missing" in states else 0
+    if "failed" in states:
+        return FAILED
+    if "missing" in states:
+        return PACKAGES_MISSING
+    return 0
 
 
 def _run(argv: list[str]) -> int:

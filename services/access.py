@@ -111,7 +111,6 @@ def _remove(url: URL, name: str) -> None:
         for (connection_id,) in cursor.fetchall():
             with _ignore_unknown_connection():
                 cursor.execute(f"KILL {connection_id}")
-
         cursor.execute(f"DROP DATABASE {name}")
 
 

@@ -79,6 +79,5 @@ class Apicurio:
             run([*maven, "dependency:copy", artifact, f"-DoutputDirectory={folder}"], log, seconds=900)
             with zipfile.ZipFile(folder / f"apicurio-registry-app-{VERSION}.jar") as jar:
                 properties = Path(jar.extract("application.properties", folder / "src" / "main" / "resources"))
-
             properties.write_bytes(properties.read_bytes() + INDEX_SETTINGS)
             run([*maven, "package", "-DskipTests"], log, seconds=1800)

@@ -116,4 +116,6 @@ def own_mysql(*options: str, kind: Callable[[Layout], MySQL] = mysql) -> Iterato
 def _in_memory() -> Path | None:
     # Initializing the data folder (150 MiB) needs a hundred fsyncs, which take ten seconds on a busy disk.
     memory = Path("/dev/shm")
-    return memory if memory.is_dir() and shutil.disk_usage(memory).free > 2**30 else None
+    if memory.is_dir() and shutil.disk_usage(memory).free > 2**30:
+        return memory
+    return None

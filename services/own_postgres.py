@@ -55,7 +55,6 @@ class OwnPostgres:
         if primary is not None:  # as its standby
             login = primary.url.replace("+psycopg", "")
             command = [programs / "pg_basebackup", "-D", folder / "data", "-d", login, "-R", "-c", "fast", "--no-sync"]
-
         subprocess.run(command, user=self._user, cwd="/", check=True, capture_output=True, timeout=120)
 
     def start(self) -> None:

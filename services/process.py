@@ -92,7 +92,6 @@ class Process:
         members = process_tree(pid)
         for member in members:
             _send(member, signal.SIGCONT)  # a frozen process cannot handle a signal
-
         _send(pid, number)
         if not _wait_for_exit(members, seconds):
             self.kill()

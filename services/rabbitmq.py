@@ -78,7 +78,6 @@ class RabbitMQ:
 
         if parts[self.name].pid() is None:
             parts[self.name].spawn([self.programs()[0]], user=owner, env=environment)
-
         parts[self.name].wait(self._is_ready, seconds=180)
 
     def start_part(self, part: str) -> None:
@@ -99,6 +98,7 @@ class RabbitMQ:
         configuration.write_text(CONFIGURATION.format(amqp=self._port(AMQP), management=self._port(MANAGEMENT)))
         plugins = home / "enabled_plugins"
         plugins.write_text("[rabbitmq_management, rabbitmq_consistent_hash_exchange].\n")
+
         return {
             "HOME": str(home),  # where Erlang keeps its cookie
             "PATH": self.programs()[1],

@@ -15,7 +15,9 @@ from services.process import Process
 
 VERSION = "5.5.0"
 LIBRARIES = [f"org.apache.rocketmq:rocketmq-{part}:{VERSION}" for part in ("proxy", "namesrv")]
-NAME_SERVER, BROKER, GRPC = 0, 3, 5  # the broker also takes the ports 2 below and 1 above its own
+NAME_SERVER = 0
+BROKER = 3  # the broker also takes the ports 2 below and 1 above its own
+GRPC = 5
 OPENED = ["java.net", "java.nio", "sun.nio.ch", "jdk.internal.ref"]
 SETTINGS = {
     "brokerName": "pillarbox",
