@@ -25,7 +25,7 @@ _IDLE = "--seconds 8 --events 1 --rest 0"
 _HISTORY = "--sent 10000000 --pending 100000"
 
 RUNS = (
-    Run("peers", "peers --rounds 3 --steady-seconds 3 --events 40000", 245),
+    Run("peers", "peers --rounds 6 --steady-seconds 3 --events 40000", 420),
     Run("web", "web", 850),
     Run("handlers-latency", "handlers latency", 35),
     Run("handlers-empty", "handlers empty --seconds 5", 75),
@@ -43,7 +43,7 @@ RUNS = (
     Run("write-mysql", f"write --database mysql {_WRITE}", 38),
     Run("takeover", "takeover --rounds 3", 60),
     Run("consume-postgres", "consume --database postgres --events 10000 --rounds 3", 45),
-    Run("scale", "scale", 520),
+    Run("scale", "scale", 1050),
     Run("drain-postgres-kafka", "drain --database postgres --broker kafka --events 60000", 50),
     Run("drain-mysql-kafka", "drain --database mysql --broker kafka --events 40000", 55),
     Run("drain-postgres-rabbitmq", "drain --database postgres --broker rabbitmq --events 20000", 32),

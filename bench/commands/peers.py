@@ -36,7 +36,7 @@ Round = Mapping[str, Figures]
 def add_parser(commands: Any) -> None:
     parser: argparse.ArgumentParser = commands.add_parser("peers", help="compare with similar Python libraries")
     parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES)
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=6)
     parser.add_argument("--sparse-events", type=int, default=5, help="events per round in the sparse case")
     parser.add_argument("--steady-seconds", type=float, default=5.0, help="seconds per round in the steady case")
     parser.add_argument("--events", type=int, default=100_000, help="events in the backlog")

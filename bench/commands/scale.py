@@ -24,6 +24,7 @@ from bench.tables import Row, markdown_table
 
 WORKERS = 5
 BACKLOG_PER_PROCESS = 500
+"""The events for the time between measurements, while processes start and partitions move."""
 REBALANCE_SECONDS = 2.0
 """Partitions can still move for this long after every process has got work."""
 KAFKA_REBALANCE_SECONDS = 10.0
@@ -57,10 +58,10 @@ def add_parser(commands: Any) -> None:
     )
     parser.add_argument("--setups", nargs="+", choices=SETUPS, default=[*SETUPS])
     parser.add_argument("--processes", nargs="+", type=int, default=[1, 2, 4, 8, 16])
-    parser.add_argument("--seconds", type=float, default=3, help="the duration of each measurement")
+    parser.add_argument("--seconds", type=float, default=20, help="the duration of each measurement")
     parser.add_argument("--sleep", type=float, default=1, help="seconds per handler; below 0.05, nothing is shared")
     parser.add_argument("--keys", type=int, default=1_000, help="the number of ordering keys")
-    parser.add_argument("--events", type=int, help=f"the backlog; default: {BACKLOG_PER_PROCESS} per process")
+    parser.add_argument("--events", type=int, help="the backlog; default: enough for all measurements")
     parser.set_defaults(run=run, table=format_table)
 
 
@@ -94,7 +95,7 @@ def measure_setup(setup: Setup, counts: Sequence[int], options: argparse.Namespa
         open_broker(setup) as broker,
         open_stock_service(broker, "sleep", {"competing": setup.competing}) as service,
     ):
-        service.add_orders(options.events or BACKLOG_PER_PROCESS * max(counts), keys=options.keys, sleep=options.sleep)
+        service.add_orders(options.events or choose_backlog(counts, options), keys=options.keys, sleep=options.sleep)
         for count in counts:
             service.scale_to(count)
             service.wait_for("SELECT NOT EXISTS (SELECT FROM pillarbox_ready)")
@@ -102,7 +103,7 @@ def measure_setup(setup: Setup, counts: Sequence[int], options: argparse.Namespa
             time.sleep(KAFKA_REBALANCE_SECONDS if setup.broker == "kafka" else REBALANCE_SECONDS)
             rate = measure_rate(service, options.seconds, options.sleep)
             steps.append({"rate": rate, "connections": service.count_connections()})
-            ideal = min(WORKERS * count, options.keys) / options.sleep
+            ideal = ideal_rate(count, options)
             log_progress(f"{setup.label}, {count} processes: {steps[-1]}, {rate / ideal:.2f} of the ideal rate")
 
         if service.query("SELECT count(*) FROM effect") > service.orders / 2:
@@ -111,6 +112,17 @@ def measure_setup(setup: Setup, counts: Sequence[int], options: argparse.Namespa
             service.check_order(options.sleep)
 
     return steps
+
+
+def choose_backlog(counts: Sequence[int], options: argparse.Namespace) -> int:
+    """Return a number of events of which half remain at the end, so that no partition runs out of them."""
+    measured_events: float = options.seconds * sum(ideal_rate(count, options) for count in counts)
+    return BACKLOG_PER_PROCESS * max(counts) + round(2 * measured_events)
+
+
+def ideal_rate(processes: int, options: argparse.Namespace) -> float:
+    """Return the events per second if handlers spent all their time sleeping."""
+    return float(min(WORKERS * processes, options.keys) / options.sleep)
 
 
 def measure_rate(service: StockService, seconds: float, sleep: float) -> float:
