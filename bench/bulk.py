@@ -121,7 +121,6 @@ class Filler:
         if self._dialect == "mysql":
             self._execute("CREATE TABLE bench_number (n INTEGER PRIMARY KEY)")
             self._connection.execute(text("INSERT INTO bench_number VALUES (:n)"), [{"n": n} for n in range(1000)])
-
         self._connection.commit()
         if self._dialect == "mysql" and self._spec.in_binary_log:
             self._execute("SET SESSION sql_log_bin = 1")

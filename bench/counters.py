@@ -98,7 +98,6 @@ class Counters:
             # Compare only row counts, because these reads increase the commit count.
             if all(now[name] == before.get(name, 0) for name in now if name.startswith("rows")):
                 return now
-
             before = now
 
         return before

@@ -48,7 +48,6 @@ def _connect(client: socket.socket, server: socket.socket, seconds: float, round
         if round_trips is not None and not awaits_response.is_set():
             awaits_response.set()
             round_trips.value += 1
-
         time.sleep(seconds)
 
     for source, target, before in ((client, server, before_request), (server, client, awaits_response.clear)):

@@ -86,5 +86,4 @@ def wait_for_count(count: Callable[[], int], expected: int, seconds: float = 120
             deadline = time.monotonic() + seconds
         elif time.monotonic() > deadline:
             raise RuntimeError(f"{expected - current} events are missing, and none has arrived for {seconds:g} s")
-
         time.sleep(0.1)

@@ -75,7 +75,6 @@ def fresh_database(name: str, template: str | None = None) -> Iterator[str]:
                 yield url
         finally:
             access.wait_for_removals()  # Keep the cleanup from disturbing the next measurement.
-
         return
 
     with TemporaryDirectory(prefix="pillarbox-bench-") as folder:

@@ -30,7 +30,6 @@ def main(arguments: list[str] | None = None) -> int:
         ("down", "stop servers and keep their data"),
     ]:
         commands.add_parser(name, help=text).add_argument("names", nargs="*", metavar="SERVER")
-
     commands.add_parser("status", help="show the running processes and their memory use")
     commands.add_parser("env", help="print NAME=URL for each available server")
     commands.add_parser("wipe", help="stop all servers and delete their data, but keep the downloads")
@@ -41,7 +40,6 @@ def main(arguments: list[str] | None = None) -> int:
         ("cont", "SIGCONT"),
     ]:
         commands.add_parser(name, help=f"one process, such as kafka2: {text}").add_argument("part")
-
     commands.add_parser("running", help="list the servers that have a running process")
     runner = commands.add_parser("run", help="start servers, run a command, and stop the servers that were started")
     runner.add_argument("--no-fsync", action="store_true", help="turn off fsync in the servers and the command")
@@ -73,7 +71,6 @@ def _dispatch(options: argparse.Namespace) -> int:
         case "run":
             if options.no_fsync:
                 _skip_fsync()
-
             return _run(options.argv)
         case fault:
             getattr(faults, fault)(options.part)

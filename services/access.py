@@ -149,10 +149,8 @@ def create_topic(admin: AdminClient, partitions: int, replication: int, config: 
             and all(_knows_topic(broker.host, broker.port, name) for broker in cluster.brokers.values())
         ):
             return name
-
         if time.monotonic() > deadline:
             raise TimeoutError(f"topic {name} has no full set of replicas after 30 s")
-
         time.sleep(0.02)
 
 
@@ -175,21 +173,17 @@ def _version(name: str, url: str) -> str:
     if name == "kafka":
         brokers = AdminClient({"bootstrap.servers": bootstrap_of(url), "log_level": 0}).list_topics(timeout=5).brokers
         return f"{len(brokers)} brokers"
-
     if name in RABBITMQS:
         return _rabbitmq_version(url)
     if name == "nats":
         return _nats_version(url)
-
     if name == "redis":
         with redis.Redis.from_url(url, socket_timeout=5, socket_connect_timeout=5) as client:
             return str(client.info("server")["redis_version"])
-
     if name == "sqs":
         endpoint = make_url(url.partition("endpoint=")[2])
         socket.create_connection((endpoint.host, endpoint.port or 80), timeout=5).close()
         return "ElasticMQ"
-
     if name == "mosquitto":
         return _mqtt_version(make_url(url))
 

@@ -105,7 +105,6 @@ class MySQL:
                 user=owner,
                 env=binaries.environment,
             )
-
         self.process.wait(self._is_ready, seconds=60)
 
     def start_part(self, part: str) -> None:

@@ -72,7 +72,6 @@ class Postgres:
                 *options,
             ]
             self.process.spawn(command, user=owner)
-
         self.process.wait(self._is_ready, seconds=60)
         self._make_database()
 

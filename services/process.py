@@ -60,7 +60,6 @@ class Process:
                 check=True,
                 timeout=30,
             )
-
         pid = int(launched.stdout)
         self.record.write_text(json.dumps({"pid": pid, "started": _start_time(pid), "boot": _boot()}))
 

@@ -125,7 +125,6 @@ def measure(side: Callable[[Subscription], None], subscription: Subscription) ->
     side(replace(subscription, handler=timed_handler))
     with subscription.engine.connect() as connection:
         rows, distinct = connection.execute(select(func.count(), func.count(EFFECT.c.event_id.distinct()))).one()
-
     if rows != distinct or rows != subscription.events:
         raise RuntimeError(f"{subscription.events} events produced {rows} rows, for {distinct} distinct events")
 
@@ -226,7 +225,6 @@ def format_table(summary: dict[str, Any]) -> str:
             lines.append(
                 f"{broker:9} {side:8} {rate:>7,.0f} events/s  {cpu:>6,.0f} us CPU per event  {per_call:>4.0f} per call"
             )
-
         lines.append(f"{broker:9} ratio {result['ratio']:.2f}")
 
     return "\n".join(lines)

@@ -177,7 +177,6 @@ def verify(url: str, events: int) -> None:
             ]
     finally:
         engine.dispose()
-
     if counts != [events, 0, 0]:
         raise RuntimeError(f"{events} events have {counts[0]} receipts; {counts[1]} are ready and {counts[2]} parked")
 

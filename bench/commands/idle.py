@@ -64,7 +64,6 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
             for number in range(options.events):
                 time.sleep(options.rest + 0.07 * number)  # Avoid synchronizing with the polling interval.
                 writer.write()
-
             wait_for(relay, None, options.events)
             confirmations = relay.end()["confirmations"]
 

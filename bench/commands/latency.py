@@ -119,7 +119,6 @@ def wait_for(relay: Child, consumer: Child | None, expected: int, timeout: float
             return int(confirmed)
         if time.monotonic() > deadline:
             raise RuntimeError(f"expected {expected} events, but {confirmed} were confirmed and {arrived} arrived")
-
         time.sleep(0.2)
 
 

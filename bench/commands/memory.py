@@ -42,7 +42,6 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
             deadline = time.monotonic() + options.seconds
             while (state := relay.request("state"))["confirmed"] < options.pending and time.monotonic() < deadline:
                 time.sleep(0.25)
-
             last = relay.end()
 
     return {

@@ -42,7 +42,6 @@ def run(options: argparse.Namespace) -> Summary:
         environment = os.environ | {"ORDERS_DATABASE": mysql, "STOCK_DATABASE": postgres, "ORDERS_BROKER": broker_url}
         command = [sys.executable, "-m", "examples.orders", *arguments.split()]
         process = subprocess.run(command, env=environment, cwd=CHECKOUT, stdout=subprocess.PIPE, text=True, check=False)
-
     if process.returncode:
         raise RuntimeError(f"The orders example failed:\n{process.stdout}")
 

@@ -93,7 +93,6 @@ def _measure_relay(urls: Sequence[str], broker: Broker) -> dict[str, float]:
             while (arrived := broker.arrived()) < _EVENTS_PER_SHARD * len(urls):
                 if time.monotonic() > deadline or relay.poll() is not None:
                     raise RuntimeError(f"the relay published only {arrived} events")
-
                 time.sleep(0.2)
 
             time.sleep(2)  # Let the relay become idle.

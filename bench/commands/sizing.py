@@ -101,7 +101,6 @@ def measure_traffic(engine: Engine, events: int, *, with_session: bool) -> dict[
             for number in range(events):
                 time.sleep(max(0.0, started_at + number / RATE - time.monotonic()))
                 _add_events(engine, 1)
-
             wait_until(lambda: all(consumer.stats.applied > events for consumer in consumers), 60)
             trips = round_trips.value
 

@@ -153,7 +153,6 @@ class SideRunner:
             assert sender.confirmed_rate is not None
             rate = sender.confirmed_rate()
             counts = {broker.arrived() - initial_count}
-
         if counts != {events}:
             raise RuntimeError(f"expected {events} messages, but counted {counts}")
 

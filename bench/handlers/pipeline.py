@@ -134,7 +134,6 @@ def start_pipeline(contender: Contender, case: Case) -> Iterator[Pipeline]:
         worker = stack.enter_context(start_child("peer", config | {"worker": settings}, python=python))
         if contender == CELERY:
             stack.callback(worker.terminate)  # Killing the worker would leave its child processes running.
-
         yield Pipeline(contender, writer, libpq_url, Path(log))
 
 

@@ -110,7 +110,6 @@ def _wait_for_messages(queue: Queue, expected: int, deadline: float = math.inf) 
         now = time.monotonic()
         if count >= expected or now >= deadline:
             return now, count
-
         if count > previous:
             grew_at = now
         elif now > grew_at + SILENCE_TIMEOUT:

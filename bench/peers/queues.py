@@ -50,9 +50,7 @@ class Queue:
         while len(arrivals) < len(numbers):
             if time.monotonic() > last_arrival + SILENCE_TIMEOUT:
                 raise RuntimeError(f"only {len(arrivals)} of {len(numbers)} events arrived in {self.name}")
-
             self.channel.connection.process_data_events(1.0)
-
         self.channel.basic_cancel(consumer_tag)
         return arrivals
 

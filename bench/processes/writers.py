@@ -105,7 +105,6 @@ class Writer:
         else:
             self._cursor.execute(MYSQL_EVENT, event)
             self._cursor.execute(MYSQL_READY, (partition_of(key_hash), self._cursor.lastrowid, key_hash))
-
         self._connection.commit()
         self.commits.append((event_id, time.time_ns()))
         if self.producer is not None:

@@ -94,7 +94,6 @@ def drain(database: RawDatabase, broker: RawBroker, batch: int, watch: Stopwatch
         next_rows = _take(database, batch, watch)
         with watch.measure("publish"):
             previous = (rows, broker.finish())
-
         rows = next_rows
 
     _settle(database, previous, watch)

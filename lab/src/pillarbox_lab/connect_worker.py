@@ -46,7 +46,6 @@ class LocalWorker:
         # A replication factor of -1 selects the broker's default.
         for kind in ("config", "offset", "status"):
             properties |= {f"{kind}.storage.topic": f"{self.group}.{kind}", f"{kind}.storage.replication.factor": -1}
-
         file.write_text("".join(f"{name}={value}\n" for name, value in {**properties, **overrides}.items()))
         return [
             "java",

@@ -74,7 +74,6 @@ class MatrixColumn:
             return gettext("This strategy needs Kafka transactions, but the broker is {broker}.", broker=broker)
         if isinstance(fault, LoseResponse) and fault.server == "database" and database == "sqlite":
             return gettext("SQLite runs inside the process, so there is no network on which to lose a response.")
-
         return None
 
 

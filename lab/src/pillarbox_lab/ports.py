@@ -45,12 +45,10 @@ def free_port(count: int = 1) -> int:
         for _ in _PORTS:
             if first + count > _PORTS.stop:
                 first = _PORTS.start
-
             if all(port_is_free(port) for port in range(first, first + count)):
                 counter.seek(0)
                 counter.write(str(first + count))
                 return first
-
             first += 1
 
     raise LabError(f"There are no {count} consecutive free ports between {_PORTS.start} and {_PORTS.stop}.")

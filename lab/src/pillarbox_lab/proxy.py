@@ -278,7 +278,6 @@ class FaultProxy:
             except OSError:
                 if not self._drops_responses(proxied):
                     raise
-
                 proxied.is_half_open = True
             else:
                 self.sent += len(data_before_cut)
@@ -471,7 +470,6 @@ class Endpoint:
                 unacknowledged = fcntl.ioctl(connection.fileno(), termios.TIOCOUTQ, b"\0\0\0\0")
                 if struct.unpack("i", unacknowledged) == (0,):
                     return
-
             await asyncio.sleep(0.001)
 
     def set_option(self, option: int, value: bytes, *, level: int = socket.SOL_SOCKET) -> None:

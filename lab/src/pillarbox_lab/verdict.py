@@ -122,7 +122,6 @@ def _describe(
     ]
     if not names:
         return gettext("{description}.", description=description)
-
     return gettext("{description}: {outcomes}.", description=description, outcomes=join_with_commas(names))
 
 

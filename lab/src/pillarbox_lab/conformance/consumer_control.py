@@ -105,7 +105,6 @@ class ControlConformance:
         deadline = time.monotonic() + WAIT
         while running.alive and time.monotonic() < deadline:
             time.sleep(0.01)
-
         assert (running.alive, harness.effects(), harness.inbox_count(consumer), consumer.stats.acknowledged) == (
             False,
             [],

@@ -43,7 +43,6 @@ class FairnessConformance:
         def handle(event: Received[Thing]) -> None:
             if event.payload.n < 10 and event.attempt == 1:
                 raise TimeoutError
-
             if event.payload.n < 10:
                 retries.append(event.id)
                 assert proceed.wait(2 * WAIT)

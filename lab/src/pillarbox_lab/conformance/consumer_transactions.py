@@ -93,7 +93,6 @@ class TransactionConformance:
             attempts.append(1)
             if len(attempts) == 1:
                 raise ValueError("the first handler's row must be rolled back too")
-
             connection.execute(insert(unique_names).values(name="second"))
 
         harness.send(harness.message())
@@ -158,7 +157,6 @@ class TransactionConformance:
             write_effect(session, event.id, "kept")
             with session.begin_nested():
                 write_effect(session, event.id, "released")
-
             savepoint = session.begin_nested()
             write_effect(session, event.id, "undone")
             savepoint.rollback()

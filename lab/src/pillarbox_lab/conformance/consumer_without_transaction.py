@@ -96,7 +96,6 @@ class WithoutTransactionConformance(SlowHandlerConformance):
         def handle(event: Received[Thing]) -> None:
             if event.payload.n % 7 == 0 and event.attempt == 1:
                 raise ConnectionError("once")
-
             handled.append(event.payload.n)
 
         harness.send(*(harness.message(n, key=f"k{n % 3}") for n in range(30)))
@@ -105,7 +104,6 @@ class WithoutTransactionConformance(SlowHandlerConformance):
 
         for key in range(3):
             assert [n for n in handled if n % 3 == key] == [*range(key, 30, 3)]
-
         assert (harness.inbox_count(consumer), harness.hold_count(consumer)) == (30, 0)
 
     def test_crash_after_the_handler_repeats_it_and_counts_as_an_attempt(self, harness: ConsumerHarness) -> None:

@@ -102,7 +102,6 @@ class PublisherOutageConformance:
                 proxied.proxy.cut_after(_PART_OF_A_BATCH)
             else:
                 proxied.proxy.cut_after(5, responses=True)
-
             outcomes = self._publish(publisher, sent)
             self._check_recovery(proxied, publisher, destination, [first, *sent], [Confirmed(), *outcomes])
 

@@ -84,7 +84,6 @@ class ReadingConformance:
             read_sizes += batch_sizes
             if not reading.more or not batch_sizes:
                 break
-
             after = reading.deliveries[-1].key.id
 
         assert read_sizes == sizes

@@ -62,7 +62,6 @@ def _consume(
         with event_context(delivery.headers["id"]):
             if not auto_ack:
                 reach(f"{prefix}.received")
-
             handle(engine, config.name, delivery.headers["id"])
             reach(f"{prefix}.committed")
 
@@ -77,7 +76,6 @@ def _consume(
             # A Kafka fetch can take 0.5 s, so each poll waits slightly longer than that.
             while deliveries and (more := source.poll(0.6, config.limit - len(deliveries))):
                 deliveries += more
-
             if auto_ack and deliveries:
                 source.acknowledge(deliveries)
                 source.close()  # Closing waits until the broker has received the acknowledgment.

@@ -63,7 +63,6 @@ def _forward_in_kafka_transaction(config: ConsumerConfig, lab: LabConnection, *,
                     if side_effects:
                         insert_notification(engine, config.name, event_id)
                         reach(SMS_POINT)
-
                     reach("c3.produced")
 
             offsets = consumer.position(consumer.assignment())

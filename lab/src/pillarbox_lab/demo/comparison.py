@@ -184,7 +184,6 @@ class _Run:
 
             if time.monotonic() > deadline:
                 raise self._failure(f"The demo did not finish within {_STRATEGY_TIMEOUT:.0f} s: {progress}.")
-
             time.sleep(0.05)
 
     def stop(self) -> None:

@@ -180,7 +180,6 @@ def _consumers(shop: Shop, engine: Engine, effects: Effects, broker: str) -> tup
     def reserve_stock(event: Received[Any], session: Session) -> None:
         if event.payload["remark"] == "gift" and not shop.fixed:
             raise KeyError("wrapping_paper")
-
         session.execute(insert(StockReservation).values(event_id=event.id, number=event.payload["order"]))
 
     @payments.on("order.placed")
@@ -188,7 +187,6 @@ def _consumers(shop: Shop, engine: Engine, effects: Effects, broker: str) -> tup
         def call(key: str) -> str:
             if event.payload["remark"] == "slow bank" and not shop.fixed:
                 raise TimeoutError("the bank did not answer")
-
             return "paid"
 
         effects.call(event, "charge", call)

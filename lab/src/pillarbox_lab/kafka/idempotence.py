@@ -119,7 +119,6 @@ def _send_from_two_processes(
     with _producer_process(*args) as (first, connection):
         with _responses_dropped(direct_bootstrap, proxies, topic, len(event_ids)):
             connection.send("go")
-
         first.kill()
         first.join(10)
 

@@ -41,7 +41,6 @@ def inject_application_faults(cell: RunningCell, strategy: str) -> None:
         for scheduled in cell.alarms:
             if process is None:
                 process = cell.start_application(strategy, pause_at={fault.point}, **urls)
-
             has_exited = _send_with_fault(cell, process, scheduled, link)
             if has_exited:
                 process = None

@@ -95,7 +95,6 @@ def _drain_and_stop(cell: RunningCell, strategy: str, process: Process) -> None:
             return False
         if "lag" in position:  # A topic reports its lag, and a queue reports its ready messages.
             return bool(position["lag"] == 0)
-
         last_activity = process.reached[-1].at if process.reached else process.started_at
         return position["ready"] == 0 and time.time() - last_activity > _IDLE_SECONDS
 
@@ -105,7 +104,6 @@ def _drain_and_stop(cell: RunningCell, strategy: str, process: Process) -> None:
         # A queue counts unacknowledged messages as ready only after their consumer has disconnected.
         if cell.broker.consumer_position(name).get("ready", 0) == 0:
             return
-
         process = cell.start_consumer(strategy)
 
 
@@ -194,7 +192,6 @@ def _race_two_consumers(cell: RunningCell, strategy: str, wave: Sequence[Schedul
         cell.timeline.record_process_fault(first, gettext("SIGCONT"))
         for report in paused:
             first.resume(report)
-
         _finish_thawed_consumer(first, len(paused))
         _drain_and_stop(cell, strategy, second)
 

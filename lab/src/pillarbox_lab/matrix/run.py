@@ -136,7 +136,6 @@ def _plan_for_debezium(plan: Plan, options: LabOptions) -> Plan:
         return plan
     if options.debezium is None or broker_name(options.broker) != "kafka":
         return NotRun(plan.expected, plan.why, gettext("Debezium requires a Kafka broker and the --debezium option."))
-
     if isinstance(plan.fault, LoseResponse) and plan.fault.server == "broker" and options.kafka_address_map is None:
         return NotRun(
             plan.expected, plan.why, gettext("Dropping a connector's responses requires --kafka-address-map.")
@@ -152,7 +151,6 @@ def rerun_command(options: LabOptions, key: CellKey | None = None) -> str:
     for name, values in (("--window", windows), ("--strategy", strategies)):
         for value in values:
             args += [name, value]
-
     for name, url in (
         ("--database", options.database),
         ("--broker", options.broker),

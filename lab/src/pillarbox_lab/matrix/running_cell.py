@@ -216,5 +216,4 @@ class RunningCell:
         with opened as link_and_url:
             if isinstance(link_and_url, NotVisible):
                 raise LabError(f"{self.key}: cannot put a proxy in front of the {server}: {link_and_url.why}.")
-
             yield link_and_url

@@ -40,7 +40,6 @@ def run_ddl_in_transaction(harness: Harness, wrong: bool) -> Measurements:
             session.execute(insert(lab_alarm).values(alarm.row))
             if wrong:
                 session.execute(create)  # MySQL commits implicitly here, even though the table exists.
-
             outbox.add(session, alarm.event, to=harness.broker.destination)
             harness.inject_fault(alarm)
 
@@ -127,7 +126,6 @@ def add_huge_transaction(harness: Harness, wrong: bool) -> Measurements:
             if not wrong:
                 session.commit()
                 harness.drain(harness.database)
-
         session.commit()
         alarm = outbox.add(session, harness.alarms[0].event, to)
         session.commit()

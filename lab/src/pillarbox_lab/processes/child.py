@@ -165,7 +165,6 @@ def run_role(roles: Mapping[str, Role], command: Mapping[str, Any]) -> int:
     with open(command["log"], "ab") as log:
         if log.tell() > MAX_LOG_BYTES:
             log.truncate(0)
-
         os.dup2(log.fileno(), STDOUT)
         os.dup2(log.fileno(), STDERR)
 

@@ -57,7 +57,6 @@ class ForkServer:
             if self._wakeup_read in ready:
                 with suppress(BlockingIOError):
                     os.read(self._wakeup_read, 65_536)
-
                 self._reap_and_report()
 
             if self._commands in ready:

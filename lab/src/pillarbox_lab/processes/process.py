@@ -97,7 +97,6 @@ class Process:
             report = self.next_report(min(0.5, max(0.0, deadline - time.monotonic())))
             if report is None and self.has_exited and not self._unread:
                 return None
-
             if report is None and time.monotonic() > deadline:
                 last = self.reached[-1].point if self.reached else "its start"
                 raise LabError(
@@ -108,7 +107,6 @@ class Process:
             if report is not None:
                 if report.point in points:
                     return report
-
                 self.resume(report)
 
     def wait_for(self, point: str, timeout: float = PROCESS_TIMEOUT) -> Reached:

@@ -146,7 +146,6 @@ def summarize(run: Run) -> Iterator[SummaryLine]:
     for cell in cells:
         if cell.surprises:
             yield SummaryLine("unexpected", cell, describe_surprises(cell))
-
     for cell in cells:
         if cell_state(cell) is CellState.ERROR:
             yield SummaryLine("error", cell, [truncate(_short_error(cell), 300)])
@@ -225,7 +224,6 @@ def format_value(value: Any) -> str:
         return ", ".join(f"{key} {format_value(item)}" for key, item in value.items())
     if isinstance(value, list | tuple):
         return ", ".join(map(format_value, value))
-
     return "-" if value is None else str(value)
 
 

@@ -103,7 +103,6 @@ def check_name_conflicts(database_url: str | None, broker_url: str | None, *, pr
     checks: list[tuple[str, str, Callable[[str, str], list[str]]]] = []
     if database_url is not None:
         checks.append(("database", database_url, find_conflicting_databases))
-
     if broker_url is not None:
         checks.append(
             ("broker", broker_url, _import_broker_module(f"{_broker_name(broker_url)}_admin").find_conflicting_names)
@@ -115,7 +114,6 @@ def check_name_conflicts(database_url: str | None, broker_url: str | None, *, pr
         deadline = time.monotonic() + _RECHECK_TIMEOUT
         while (names := find_conflicts(url, prefix)) and time.monotonic() < deadline:
             time.sleep(0.1)
-
         if names:
             examples = ", ".join(names[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")
             raise LabError(

@@ -173,7 +173,6 @@ def _with_retries(query: Callable[[], T], url: str | URL) -> T:
                 or time.monotonic() > deadline
             ):
                 raise translate_error(error, url) from error
-
             time.sleep(0.2)
 
 

@@ -183,7 +183,6 @@ class KafkaSandbox:
             producer.flush(REQUEST_TIMEOUT)
             if not timestamps:
                 raise BrokerUnavailableError("Kafka did not acknowledge a record within 10 s.")
-
             return timestamps[0] / 1000 + 0.0005  # add half a millisecond, because the broker rounds down
 
         return measure_clock_offset(read_clock)

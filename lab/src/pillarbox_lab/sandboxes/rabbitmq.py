@@ -234,7 +234,6 @@ def read_stream(channel: BlockingChannel, stream: str) -> Iterator[tuple[int, pi
                 return
         else:
             yield int((properties.headers or {})[_OFFSET_HEADER]), properties
-
         unacknowledged += 1
         if unacknowledged >= _PREFETCH // 2:  # on a stream, an ack removes nothing; it lets the broker send more
             assert method.delivery_tag is not None

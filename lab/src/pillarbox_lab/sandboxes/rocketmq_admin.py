@@ -83,7 +83,6 @@ def parse_endpoints(url: str) -> Endpoints:
         options = parse_qs(parts.query)
         if parts.scheme != "rocketmq" or parts.username or options.keys() - {"broker"}:
             raise ValueError
-
         proxy = _parse_address(parts.netloc, 8081)
         return Endpoints(proxy, _parse_address(options.get("broker", [proxy.host])[0], 10911))
     except ValueError:
@@ -189,7 +188,6 @@ def create_topic(broker: Address, topic: str) -> None:
                 raise BrokerUnavailableError(
                     f"RocketMQ's name server has no route to {topic} after {REQUEST_TIMEOUT:g} s."
                 )
-
             time.sleep(0.05)
 
 

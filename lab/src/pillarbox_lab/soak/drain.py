@@ -56,7 +56,6 @@ def drain(
         elapsed += seconds
         if done:
             return DrainResult(drained=True, seconds=elapsed, replayed=replayed)
-
         replayed += replay_suspects(shop_url)
 
     return DrainResult(drained=False, seconds=elapsed, replayed=replayed)
@@ -99,7 +98,6 @@ def _wait_until_drained(
             on_progress(elapsed)
             if monitor.is_drained():
                 return True, elapsed
-
         supervisor.poll(_POLL_INTERVAL)
 
     return False, timeout

@@ -194,7 +194,6 @@ class FaultInjector:
             for scheduled in [overdue.popleft() for _ in range(len(overdue))]:
                 if self._inject(scheduled.fault):
                     continue
-
                 if elapsed - scheduled.at < _PROCESS_WAIT_TIMEOUT and isinstance(scheduled.fault, ProcessFault):
                     overdue.append(scheduled)
                 else:

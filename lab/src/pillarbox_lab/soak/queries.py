@@ -133,7 +133,6 @@ class ProgressMonitor:
                 and _count_waiting(self._shop) == 0
                 and _fetch_int(self._consumers, "SELECT COUNT(*) FROM pillarbox_inbox_hold") == 0
             )
-
         return False
 
     def _run(self) -> None:

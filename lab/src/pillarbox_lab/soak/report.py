@@ -54,7 +54,6 @@ def summary_figures(result: SoakResult) -> Iterator[tuple[str, Any]]:
         yield "duplicates in the broker", verification.duplicates
         yield "events sent more than once", verification.repeated
         yield "most copies of one event", verification.max_copies
-
     yield "applied", verification.applied
     yield "dead letters replayed", verification.replays
     yield "handlers repeated without a transaction", verification.repeated_calls
@@ -161,7 +160,6 @@ def _timeline_chart(result: SoakResult) -> Iterator[str]:
     for entry in result.timeline:
         if entry.kind == "kill":
             kills[column(entry.at)] += 1
-
     for sample in result.samples:
         index = column(sample.at)
         waiting[index] = max(waiting[index], sample.waiting)

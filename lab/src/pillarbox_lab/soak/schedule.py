@@ -89,13 +89,11 @@ class SoakOptions:
             raise ConfigError("A soak test needs 1 to 32 processes of each role.")
         if not 1 <= self.keys <= 10_000 or not 0 <= self.rollback_ratio < 1 or self.rate <= 0:
             raise ConfigError("A soak test needs 1 to 10,000 keys, a rollback ratio below 1 and a positive rate.")
-
         if self.rate * self.seconds > MAX_EVENTS:
             raise ConfigError(
                 f"{self.rate:g} events per second for {self.seconds:g} s are more than {MAX_EVENTS:,} events.",
                 fix="Lower --rate or --minutes.",
             )
-
         if self.destination and self.broker is None:
             raise ConfigError("--destination needs --broker.", fix="Give the URL of its broker.")
         if self.drain <= 0 or self.disturb_timeout <= 0 or (self.disturb_times or 0) < 0:

@@ -123,7 +123,6 @@ class Supervisor:
             process.thaw()
             if not kill:
                 process.request_stop()
-
         for process in processes:
             process.wait_or_kill(0.0 if kill else STOP_TIMEOUT)
 

@@ -261,5 +261,4 @@ def _check_order(records: Sequence[KeyRecord]) -> Iterator[Finding]:
                 record.event_id,
                 f"Event {record.number} of {record.key} is at {record.position}, after event {highest[record.key]}.",
             )
-
         highest[record.key] = max(highest[record.key], record.number)

@@ -43,7 +43,6 @@ def _send_half_message(app: Application, alarm: Alarm) -> None:
         except Exception:
             rocketmq.abort()
             raise
-
         session.commit()  # Outside the `try`: a commit that raises may have succeeded. The check-back decides.
 
     reach("s7.database-committed")
