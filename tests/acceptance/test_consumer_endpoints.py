@@ -4,7 +4,7 @@ import re
 import signal
 import socket
 
-from pillarbox.core.consumer.stats import ConsumerStats
+from pillarbox.core.consumer.reporting.stats import ConsumerStats
 from pillarbox.ops.telemetry.metrics import CONSUMER_COUNTERS, metric_names
 from tests.support.cli.consumer_module import write_consumer_module
 from tests.support.cli.endpoints import HTTP_ON_ANY_PORT, get, metric

@@ -13,7 +13,7 @@ import pytest
 from sqlalchemy import Connection, Table, select, text, update
 
 from pillarbox import Received
-from pillarbox.core.consumer.heartbeat import _Sender
+from pillarbox.core.consumer.running.heartbeat import _Sender
 from pillarbox.core.inbox import heartbeats, pauses
 from pillarbox.db.queries.audit_log import delete_old_entries
 from pillarbox.db.schema import inbox_audit, inbox_consumer
@@ -77,7 +77,7 @@ class Service:
 @pytest.fixture(autouse=True)
 def quick_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pillarbox.core.inbox.heartbeats.INTERVAL_SECONDS", 0.1)
-    monkeypatch.setattr("pillarbox.core.consumer.heartbeat.WATCH_SECONDS", 0.1)
+    monkeypatch.setattr("pillarbox.core.consumer.running.heartbeat.WATCH_SECONDS", 0.1)
 
 
 @pytest.fixture

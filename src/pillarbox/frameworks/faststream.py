@@ -20,7 +20,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox.brokers.registry import importing
-from pillarbox.core.consumer.handling.once import (
+from pillarbox.core.consumer.transactions.once import (
     SESSION_PARAMETER,
     Function,
     OnceHandler,

@@ -8,7 +8,7 @@ from typing import Any
 
 from sqlalchemy.orm import Session
 
-from pillarbox.core.consumer.handling.handler_sessions import HandlerSessions
+from pillarbox.core.consumer.transactions.handler_sessions import HandlerSessions
 from pillarbox.db.application.database_argument import SessionMaker
 from pillarbox.db.connections.consumer_engine import is_async_database
 from pillarbox.db.connections.credentials import Database

@@ -154,8 +154,8 @@ from django.core.cache import caches
 from django.db import connection, transaction
 from django.db.backends.signals import connection_created
 from django.utils import timezone, translation
-from pillarbox.core.consumer import workers
-from pillarbox.core.consumer.handling import connection_pool
+from pillarbox.core.consumer.running import workers
+from pillarbox.core.consumer.transactions import connection_pool
 from pillarbox.frameworks.django import Consumer
 from shop.models import Reservation
 from shop.orders import place_order

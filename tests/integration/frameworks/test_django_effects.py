@@ -71,7 +71,7 @@ class WithoutDatabase(SimpleTestCase):
 FIFTEEN_PAYMENTS = """
 import threading
 from django.db import connection
-from pillarbox.core.consumer.handling import connection_pool
+from pillarbox.core.consumer.transactions import connection_pool
 from pillarbox.frameworks.django import Consumer, effects_for
 from shop.models import Order
 from shop.orders import place_order

@@ -10,7 +10,7 @@ from uuid import uuid4
 
 from sqlalchemy import Connection, Engine, event, select, text, update
 
-from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
 from pillarbox.core.inbox import operator_actions, parking
 from pillarbox.core.inbox.claims import Claimant, ClaimedHold, Release
 from pillarbox.core.inbox.operator_actions import Operator

@@ -14,10 +14,10 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received
-from pillarbox.core.consumer import heartbeat
-from pillarbox.core.consumer.handling import inbox_connection
-from pillarbox.core.consumer.processor import Processor
+from pillarbox.core.consumer.running import heartbeat
+from pillarbox.core.consumer.running.processor import Processor
 from pillarbox.core.consumer.scheduling import backlogs
+from pillarbox.core.consumer.transactions import inbox_connection
 from pillarbox.core.inbox import heartbeats
 from pillarbox.support import faultpoints
 from pillarbox_lab.conformance.consumer_harness import Thing, effect, to_consumer_arguments, write_effect

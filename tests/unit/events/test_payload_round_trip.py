@@ -23,7 +23,7 @@ from pydantic import BaseModel, ConfigDict, Field, SecretStr
 from sqlalchemy.orm import registry
 
 from pillarbox import Event, Topic
-from pillarbox.core.consumer.handling.decoding import decode_payload
+from pillarbox.core.consumer.handlers.decoding import decode_payload
 from pillarbox.errors import InvalidEventError, SerializationError
 from pillarbox.events.event import to_message
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from pillarbox import event_type, upcaster
-from pillarbox.core.consumer.handling.decoding import decode_payload
+from pillarbox.core.consumer.handlers.decoding import decode_payload
 from pillarbox.errors import DeserializationError, InvalidEventError, NewerSchemaVersionError, UndeclaredEventTypeError
 from pillarbox.events.message import Message
 from pillarbox.events.types import declared_type

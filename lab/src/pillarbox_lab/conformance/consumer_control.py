@@ -25,7 +25,7 @@ class HandlerClock:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self._state: tuple[float, float | None] = (0.0, None)  # the elapsed seconds, and when the block was entered
-        monkeypatch.setattr("pillarbox.core.consumer.handling.handler_timeout.time", self)
+        monkeypatch.setattr("pillarbox.core.consumer.handlers.handler_timeout.time", self)
 
     def monotonic(self) -> float:
         elapsed, entered_at = self._state

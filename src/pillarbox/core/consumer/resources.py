@@ -8,7 +8,7 @@ from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack, contextmanager
 from typing import Generic, TypeAlias, TypeVar
 
-from pillarbox.core.consumer.shared_connections import call_on_loop
+from pillarbox.core.consumer.transactions.shared_connections import call_on_loop
 from pillarbox.errors import ResourceError
 from pillarbox.support.process.background_work import application_work
 from pillarbox.support.process.futures import wait_for_future

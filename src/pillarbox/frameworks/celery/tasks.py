@@ -15,7 +15,7 @@ from celery.backends.rpc import RPCBackend
 from celery.exceptions import Ignore, Retry
 from sqlalchemy.orm import Session, scoped_session
 
-from pillarbox.core.consumer.handling.once import Function, OnceHandler, SessionFactory, check_function
+from pillarbox.core.consumer.transactions.once import Function, OnceHandler, SessionFactory, check_function
 from pillarbox.core.inbox.deduplication import Inbox
 from pillarbox.core.outbox import Outbox
 from pillarbox.core.outbox.after_commit import after_commit

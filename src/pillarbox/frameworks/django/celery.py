@@ -9,7 +9,7 @@ from typing import Any
 
 from django.db import connections, transaction
 
-from pillarbox.core.consumer.handling.once import Function, OnceRecords, check_function
+from pillarbox.core.consumer.transactions.once import Function, OnceRecords, check_function
 from pillarbox.core.inbox.deduplication import Inbox
 from pillarbox.errors import HandlerEndedTransactionError
 from pillarbox.frameworks.celery.tasks import make_signature, run_once, submit

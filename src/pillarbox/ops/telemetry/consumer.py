@@ -9,7 +9,7 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from pillarbox.core.consumer.context import ConsumerContext
+from pillarbox.core.consumer.coordination.context import ConsumerContext
 from pillarbox.db.connections.sharing import shared_pool
 from pillarbox.effects.sql import in_doubt
 from pillarbox.errors import DatabaseBusyError, PillarboxError

@@ -16,8 +16,8 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.brokers.memory.source import MemoryBroker
-from pillarbox.core.consumer.handling import inbox_connection
-from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.core.consumer.transactions import inbox_connection
+from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
 from pillarbox.core.inbox.deduplication_sql import insert_record, start_records_with_lock_timeout
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install

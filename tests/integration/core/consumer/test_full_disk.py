@@ -11,7 +11,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from pillarbox import Received, RetryPolicy, install
-from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, write_effect
 from services.own_postgres import own_postgres
 from tests.support.brokers.memory import InMemory

@@ -125,7 +125,7 @@ def test_handler_that_swallows_its_interruption_still_fails(harness: ConsumerHar
 def test_interruption_is_repeated_if_python_discards_it_in_a_finalizer(
     harness: ConsumerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("pillarbox.core.consumer.handling.handler_timeout.MIN_REPORT_INTERVAL_SECONDS", 0.5)
+    monkeypatch.setattr("pillarbox.core.consumer.handlers.handler_timeout.MIN_REPORT_INTERVAL_SECONDS", 0.5)
     dropped: list[str] = []
     monkeypatch.setattr("sys.unraisablehook", lambda unraisable: dropped.append(unraisable.exc_type.__name__))
     consumer, deadline = harness.consumer(handler_timeout=0.3), time.monotonic() + 20

@@ -14,9 +14,9 @@ from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only
 
 from pillarbox import Consumer, Received, RetryPolicy
-from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
 from pillarbox.core.consumer.parking import failure_handling
 from pillarbox.core.consumer.parking.failure_handling import QUICK_CONFLICT_RETRIES
+from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
 from pillarbox.core.inbox.deduplication_sql import insert_record
 from pillarbox.support.config import retry
 from pillarbox_lab.conformance.consumer_harness import WAIT, Thing, write_effect

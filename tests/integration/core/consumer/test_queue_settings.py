@@ -14,7 +14,7 @@ import pytest
 from sqlalchemy import Engine, make_url
 
 from pillarbox import Consumer, Received
-from pillarbox.core.consumer.single_fetcher import MAX_LEASE_SECONDS
+from pillarbox.core.consumer.running.single_fetcher import MAX_LEASE_SECONDS
 from pillarbox.core.inbox import heartbeats
 from pillarbox.core.inbox.fetch_leases import LeaseOwner
 from pillarbox.db.connections.consumer_engine import consumer_engine

@@ -13,8 +13,8 @@ from sqlalchemy import Connection
 
 from pillarbox import Consumer, ConsumerSettings, Received, relay_for
 from pillarbox.cli.relay_group import RelayGroup
-from pillarbox.core.consumer import monitoring
 from pillarbox.core.consumer.consumer import runtime_of
+from pillarbox.core.consumer.coordination import monitoring
 from pillarbox.ops.telemetry import consumer as endpoints
 from pillarbox.ops.telemetry.server import ListenAddress
 from pillarbox_lab.proxy import FaultProxy

@@ -13,10 +13,10 @@ from sqlalchemy import select, update
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received
-from pillarbox.core.consumer import heartbeat
 from pillarbox.core.consumer.consumer import runtime_of
-from pillarbox.core.consumer.lifecycle import RunningConsumer
-from pillarbox.core.consumer.monitoring import LoopState
+from pillarbox.core.consumer.coordination.lifecycle import RunningConsumer
+from pillarbox.core.consumer.coordination.monitoring import LoopState
+from pillarbox.core.consumer.running import heartbeat
 from pillarbox.core.inbox import heartbeats
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.schema import inbox_consumer, inbox_hold

@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Received
-from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
+from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
 from pillarbox.core.inbox.deduplication_sql import insert_record
 from pillarbox.db.connections import network_timeouts
 from pillarbox.errors import DatabaseUnavailableError

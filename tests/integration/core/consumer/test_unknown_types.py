@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Event, Outbox, Pillarbox, Received, RetryPolicy, event_type
 from pillarbox.core.consumer.consumer import runtime_of
-from pillarbox.core.consumer.heartbeat import send_heartbeats
+from pillarbox.core.consumer.running.heartbeat import send_heartbeats
 from pillarbox.core.inbox import heartbeats
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install

@@ -9,9 +9,9 @@ import pytest
 from sqlalchemy import NullPool, create_engine, make_url, select
 
 from pillarbox import Consumer, Received, install
-from pillarbox.core.consumer.handling import inbox_connection
-from pillarbox.core.consumer.lifecycle import RunningConsumer
-from pillarbox.core.consumer.workers import JOIN_TIMEOUT_SECONDS
+from pillarbox.core.consumer.coordination.lifecycle import RunningConsumer
+from pillarbox.core.consumer.running.workers import JOIN_TIMEOUT_SECONDS
+from pillarbox.core.consumer.transactions import inbox_connection
 from pillarbox.db.schema import inbox_hold
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing
 from pillarbox_lab.proxy import FaultProxy

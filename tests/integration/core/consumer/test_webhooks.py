@@ -32,7 +32,7 @@ from pillarbox import (
     relay_for,
 )
 from pillarbox.core.consumer.consumer import runtime_of
-from pillarbox.core.consumer.error_reporting import format_traceback
+from pillarbox.core.consumer.reporting.error_reporting import format_traceback
 from pillarbox.errors import ConfigError, ConsumerError, RetryLaterError, WebhookFailedError
 from services.waiting import wait_until
 from tests.support.deadlines import FOREVER

@@ -7,9 +7,9 @@ from uuid import uuid4
 import pytest
 from sqlalchemy import Connection, Engine, event
 
-from pillarbox.core.consumer.error_reporting import DatabaseOutage
-from pillarbox.core.consumer.jobs import ClaimKind
 from pillarbox.core.consumer.parking.claiming import HoldClaimer
+from pillarbox.core.consumer.reporting.error_reporting import DatabaseOutage
+from pillarbox.core.consumer.scheduling.jobs import ClaimKind
 from pillarbox.core.inbox import heartbeats, parking
 from pillarbox.core.inbox.claims import Claimant, Release
 from pillarbox.core.inbox.parking import Failure, NewEvent

@@ -26,7 +26,7 @@ from pillarbox import (
     relay_for,
 )
 from pillarbox.brokers.memory.source import MemoryBroker
-from pillarbox.core.consumer.handling.decoding import decode_payload
+from pillarbox.core.consumer.handlers.decoding import decode_payload
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.errors import SchemaLookupError
 from pillarbox.events.schemas import lookups

@@ -11,7 +11,7 @@ import msgspec
 import pydantic
 import pytest
 
-from pillarbox.core.consumer.error_reporting import format_reason
+from pillarbox.core.consumer.reporting.error_reporting import format_reason
 from pillarbox.effects import Effects
 from pillarbox.errors import DeserializationError
 from pillarbox.events.codec import decode

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pillarbox.core.consumer.handling.inbox_transaction import group_by_type
+from pillarbox.core.consumer.transactions.inbox_transaction import group_by_type
 
 Item = tuple[str, str | None, int]
 

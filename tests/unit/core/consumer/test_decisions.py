@@ -9,9 +9,9 @@ from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.kafka.offsets import PartitionTracker
 from pillarbox.brokers.kafka.reader import readable_headers
 from pillarbox.brokers.rabbitmq.encoding import text_headers
-from pillarbox.core.consumer.error_reporting import MAX_REASON_LENGTH, format_reason
-from pillarbox.core.consumer.handling.handlers import DecodedEvent, HandlerRegistry, Unhandled, decode_message
+from pillarbox.core.consumer.handlers.registry import DecodedEvent, HandlerRegistry, Unhandled, decode_message
 from pillarbox.core.consumer.parking.failure_handling import compute_fingerprint, decide_after_failure
+from pillarbox.core.consumer.reporting.error_reporting import MAX_REASON_LENGTH, format_reason
 from pillarbox.core.consumer.settings import FailurePolicy
 from pillarbox.errors import DeserializationError
 from pillarbox.support.config.retry import RetryPolicy

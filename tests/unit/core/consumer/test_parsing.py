@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from pillarbox import Consumer, Event, ForeignMessage, ParsedMessage, Received, Topic, event_type
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.core.consumer.consumer import runtime_of
-from pillarbox.core.consumer.handling.handlers import DecodedEvent, decode_message
-from pillarbox.core.consumer.handling.parsing import MessageParser
-from pillarbox.core.consumer.jobs import Job, KeyQueue
+from pillarbox.core.consumer.handlers.parsing import MessageParser
+from pillarbox.core.consumer.handlers.registry import DecodedEvent, decode_message
+from pillarbox.core.consumer.scheduling.jobs import Job, KeyQueue
 from pillarbox.errors import InvalidHandlerError, MalformedMessageError
 from pillarbox.events.cloudevents import to_binary
 from pillarbox.events.event import to_message

@@ -8,7 +8,7 @@ import pytest
 
 from pillarbox import Received, event_type, upcaster
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer.handling.handlers import HandlerRegistry, decode_message, make_handler
+from pillarbox.core.consumer.handlers.registry import HandlerRegistry, decode_message, make_handler
 from pillarbox.errors import DeserializationError, MalformedMessageError
 from pillarbox.events import message as wire
 

@@ -6,13 +6,13 @@ from typing import Any
 
 from pillarbox import Received
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer.error_reporting import DatabaseOutage
-from pillarbox.core.consumer.handling.handlers import make_handler
-from pillarbox.core.consumer.handling.inbox_transaction import Applied, DatabaseFailure, Failed
-from pillarbox.core.consumer.jobs import Done, NotAttempted, Park, Postpone, WaitForDatabase
+from pillarbox.core.consumer.handlers.registry import make_handler
 from pillarbox.core.consumer.parking.poison_detection import PoisonDetector
-from pillarbox.core.consumer.processor import Processor
+from pillarbox.core.consumer.reporting.error_reporting import DatabaseOutage
+from pillarbox.core.consumer.running.processor import Processor
+from pillarbox.core.consumer.scheduling.jobs import Done, NotAttempted, Park, Postpone, WaitForDatabase
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
+from pillarbox.core.consumer.transactions.inbox_transaction import Applied, DatabaseFailure, Failed
 from pillarbox.errors import UnknownTaskError
 from pillarbox.events.message import ID, OCCURRED_AT, TYPE
 from tests.support.consumer.queue_harness import create_context

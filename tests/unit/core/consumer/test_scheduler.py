@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer.jobs import Job, Postponed, Step
+from pillarbox.core.consumer.scheduling.jobs import Job, Postponed, Step
 from pillarbox.core.consumer.scheduling.key_order import OVERHEAD_BYTES, Scheduler
 
 MAX_MESSAGES, MAX_BYTES = 1_000, 1 << 30

@@ -6,12 +6,12 @@ import pytest
 
 from pillarbox import FailurePolicy
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer.heartbeat import _Sampler
-from pillarbox.core.consumer.jobs import ClaimKind, Done, Mode
+from pillarbox.core.consumer.running.heartbeat import _Sampler
 from pillarbox.core.consumer.scheduling.backlogs import BEHIND_SECONDS, MAX_SHARED_EVENTS, RECOUNT_SECONDS
 from pillarbox.core.consumer.scheduling.claim_budget import KEEP_WORKER_SECONDS, SHARED_BACKLOG_SECONDS
+from pillarbox.core.consumer.scheduling.jobs import ClaimKind, Done, Mode
 from pillarbox.core.consumer.scheduling.worker_limits import Limits
-from pillarbox.core.consumer.workflow import ParkEvents
+from pillarbox.core.consumer.scheduling.workflow import ParkEvents
 from pillarbox.core.inbox.claims import ClaimedHold, ParkedEvent
 from pillarbox.core.inbox.parking import STATEMENT_BYTES
 from tests.support.consumer.queue_harness import QueueHarness

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.core.consumer.handling.handler_timeout import ThreadInterrupter
+from pillarbox.core.consumer.handlers.handler_timeout import ThreadInterrupter
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox_lab.memory_store.store import MemoryOutbox, MemoryStore
 

@@ -15,7 +15,7 @@ import pydantic
 import pytest
 
 from pillarbox import AvroCodec, Event, Outbox, SchemaRegistry, event_type, install, sqlite_engine, upcaster
-from pillarbox.core.consumer.handling.decoding import decode_payload
+from pillarbox.core.consumer.handlers.decoding import decode_payload
 from pillarbox.errors import (
     DeserializationError,
     InvalidEventError,

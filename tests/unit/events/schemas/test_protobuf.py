@@ -10,7 +10,7 @@ import pytest
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory, text_format
 
 from pillarbox import ProtobufCodec, event_type
-from pillarbox.core.consumer.handling.decoding import decode_payload
+from pillarbox.core.consumer.handlers.decoding import decode_payload
 from pillarbox.errors import DeserializationError, InvalidEventError
 from tests.support.outbox.encoding import encode
 

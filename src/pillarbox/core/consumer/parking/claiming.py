@@ -17,14 +17,14 @@ from typing import Any, Final
 from sqlalchemy import Connection
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer.context import ConsumerContext
-from pillarbox.core.consumer.error_reporting import DatabaseOutage, describe_database_error, is_bug
-from pillarbox.core.consumer.handling.inbox_connection import InboxConnection
-from pillarbox.core.consumer.handling.parsing import MessageParser
-from pillarbox.core.consumer.jobs import ClaimKind
+from pillarbox.core.consumer.coordination.context import ConsumerContext
+from pillarbox.core.consumer.coordination.work_queue import WorkQueue
+from pillarbox.core.consumer.handlers.parsing import MessageParser
 from pillarbox.core.consumer.parking.poison_detection import count_allowed_suspects, required_uptime
+from pillarbox.core.consumer.reporting.error_reporting import DatabaseOutage, describe_database_error, is_bug
 from pillarbox.core.consumer.scheduling.claim_budget import POLL_SECONDS
-from pillarbox.core.consumer.work_queue import WorkQueue
+from pillarbox.core.consumer.scheduling.jobs import ClaimKind
+from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
 from pillarbox.core.inbox.claims import PAGE_SIZE, Claimant, ClaimedHold, ParkedEvent, Release, ScheduledHold
 from pillarbox.core.inbox.parking import Hold, NewEvent, hash_event_id, hash_key, park, read_usage
 from pillarbox.db.dialects import dialect_of

@@ -22,8 +22,8 @@ import msgspec
 from sqlalchemy import Connection
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer.context import ConsumerContext
-from pillarbox.core.consumer.jobs import Job, JobOutcome, Park, Postpone
+from pillarbox.core.consumer.coordination.context import ConsumerContext
+from pillarbox.core.consumer.scheduling.jobs import Job, JobOutcome, Park, Postpone
 from pillarbox.core.inbox import heartbeats
 from pillarbox.core.inbox.parking import Failure
 from pillarbox.db.dialects import dialect_of

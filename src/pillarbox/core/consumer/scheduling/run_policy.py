@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from math import inf
 from typing import Final
 
-from pillarbox.core.consumer.jobs import Job, Postponed, Step
+from pillarbox.core.consumer.scheduling.jobs import Job, Postponed, Step
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
 from pillarbox.core.consumer.scheduling.worker_limits import Limits, Slots, halve
 

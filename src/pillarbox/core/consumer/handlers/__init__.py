@@ -1,0 +1,1 @@
+"""Register the application's handlers, decode events for them, and call them."""

@@ -1,0 +1,153 @@
+"""What surrounds each call of a handler: the application's middleware, and the isolation from other events.
+
+* Each call of a handler gets a copy of its worker's context variables, so the values that it sets reach no other call.
+  Django stores the active language and time zone in such variables.
+* ``sys.exit()`` and a CancelledError in a handler fail only its event, although they are not subclasses of Exception.
+"""
+
+from __future__ import annotations
+
+from asyncio import CancelledError
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack
+from contextvars import copy_context
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
+
+from sqlalchemy.util import greenlet_spawn
+
+from pillarbox.core.consumer.handlers.decoding import Received
+
+_SUPPRESSED: Final = "A middleware failed before the handler ran, and an outer middleware suppressed the error."
+
+P = ParamSpec("P")
+
+T = TypeVar("T")
+
+EXIT_ERRORS: Final = (SystemExit, CancelledError)
+"""A management command can raise the first, and ``asyncio.run()`` the second. Neither may end the consumer."""
+
+
+@dataclass(frozen=True, slots=True)
+class HandlerCall:
+    """One call of a handler, as middleware receives it (see `Consumer.add_middleware`).
+
+    Attributes:
+        handler: The qualified name of the handler's function.
+        events: The events that the handler receives. There is exactly one, unless it is a batch handler.
+        session: The handler's ``Session`` or ``AsyncSession``, or None if the handler runs without a transaction.
+
+    Example:
+        def tenant_context(call: HandlerCall):
+            return use_tenant(call.event.headers["tenant"])
+    """
+
+    handler: str
+    events: Sequence[Received[Any]]
+    session: Any
+
+    @property
+    def event(self) -> Received[Any]:
+        """The first of the events."""
+        return self.events[0]
+
+
+Middleware = Callable[[HandlerCall], AbstractContextManager[object] | AbstractAsyncContextManager[object]]
+
+
+class HandlerTransaction(NamedTuple):
+    """The session and the connection that a handler can take. Both are async for an async handler."""
+
+    session: Any
+    connection: Any
+    write_pending_changes: Callable[[], None]
+
+
+def run_in_session(handler: Callable[[], object], transaction: HandlerTransaction, *, connect: bool) -> object:
+    """Call a handler, and write its changes. With ``connect``, run the session's ``after_begin`` listeners first."""
+    if connect:
+        transaction.session.connection()
+    result = handler()
+    transaction.write_pending_changes()
+    return result
+
+
+async def run_async_in_session(
+    handler: Callable[[], Awaitable[object]], transaction: HandlerTransaction, *, connect: bool
+) -> object:
+    """Do the same as `run_in_session` for an async handler."""
+    if connect:
+        await transaction.session.connection()
+    result = await handler()
+    await greenlet_spawn(transaction.write_pending_changes)
+    return result
+
+
+def run_in_middleware(middleware: Sequence[Middleware], call: HandlerCall, handler: Callable[[], object]) -> object:
+    """Call a handler inside the middleware. Its exception propagates even if a middleware suppresses it."""
+    failure: BaseException = RuntimeError(_SUPPRESSED)
+    with ExitStack() as stack:
+        for make_context in middleware:
+            context = make_context(call)
+            if not isinstance(context, AbstractContextManager):
+                raise TypeError(f"The middleware {make_context!r} did not return a synchronous context manager.")
+
+            stack.enter_context(context)
+
+        try:
+            result = handler()
+        except BaseException as error:
+            failure = error
+            raise
+
+        return result
+
+    raise failure
+
+
+async def run_async_in_middleware(
+    middleware: Sequence[Middleware], call: HandlerCall, handler: Callable[[], Awaitable[object]]
+) -> object:
+    """Do the same as `run_in_middleware` for an async handler. Each middleware may be synchronous or asynchronous."""
+    failure: BaseException = RuntimeError(_SUPPRESSED)
+    async with AsyncExitStack() as stack:
+        for make_context in middleware:
+            context = make_context(call)
+            if isinstance(context, AbstractAsyncContextManager):
+                await stack.enter_async_context(context)
+            else:
+                stack.enter_context(context)
+
+        try:
+            result = await handler()
+        except BaseException as error:
+            failure = error
+            raise
+
+        return result
+
+    raise failure
+
+
+# Isolation
+
+
+def run_in_context_copy(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    """Call a function, and discard its changes to context variables."""
+    return copy_context().run(function, *args, **kwargs)
+
+
+def to_handler_error(handler_name: str, error: BaseException) -> RuntimeError:
+    """Return an ordinary exception to raise instead of one of the `EXIT_ERRORS`."""
+    return RuntimeError(f"The handler {handler_name!r} raised {error!r}.")
+
+
+async def await_without_exit(coroutine: Awaitable[T], handler_name: str) -> T:
+    """Await an async handler. A SystemExit that left its task would stop the event loop.
+
+    A CancelledError propagates, because only ``TaskInterrupter`` knows whether the consumer has cancelled the task.
+    """
+    try:
+        return await coroutine
+    except SystemExit as error:
+        raise to_handler_error(handler_name, error) from error

@@ -1,1 +1,0 @@
-"""Handling one event: decode it, find its handlers, and run them in the inbox's transaction."""

@@ -1,0 +1,1 @@
+"""The counters of a consumer, and the text of its errors."""

@@ -1,0 +1,252 @@
+"""Deletes a consumer's old inbox records, in the background or at the end of ``--until-empty``.
+
+A record is kept for ``retention.keep_inbox``, and for longer while the broker may have a copy of its event.
+`InboxPruner` also keeps the records of events that are still in this database.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from datetime import UTC, datetime
+from functools import partial
+from typing import Final
+from uuid import NAMESPACE_OID, uuid5
+
+from sqlalchemy import Engine
+
+from pillarbox.core.consumer.coordination.context import ConsumerContext
+from pillarbox.core.consumer.coordination.monitoring import event_age
+from pillarbox.core.inbox import heartbeats
+from pillarbox.core.retention.inbox_pruner import (
+    DAY,
+    OLD_EVENT_DAYS,
+    REDELIVERY_WINDOW,
+    InboxPruner,
+    InboxPruneSettings,
+    delete_history,
+)
+from pillarbox.core.retention.inbox_schedule import CLAIM_SECONDS, claim_scan, save_outcome, save_position
+from pillarbox.core.retention.redelivery import read_oldest_message_age
+from pillarbox.db import clock
+from pillarbox.db.connections.engines import Timeouts, create_own_engine
+from pillarbox.db.connections.sharing import Registry, database_key, shared_pool
+from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.queries.audit_log import HISTORY_SECONDS, Action
+from pillarbox.errors import DatabaseError, PillarboxError
+from pillarbox.support.config.models import RetentionConfig
+from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.text.logs import get_logger
+from pillarbox.support.text.masking import mask_text
+from pillarbox.support.text.wording import age
+
+_log = get_logger("pillarbox.retention")
+
+_BACKGROUND_SHARE: Final = 0.1  # The fraction of the time that pruning may take from handlers and requests.
+_INTERVALS_BETWEEN_SCANS: Final = 10
+_SCANNED_PER_SECOND: Final = 300
+"""A scan reads all of the consumer's records. The pause after it limits their average number per second to this."""
+
+_STOP_TIMEOUT: Final = 0.2  # Seconds to wait for the current batch. It is safe to abandon the batch.
+
+
+class _ScanLock:
+    """Makes the consumers of a process scan a database one at a time, because each scan opens a connection."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+
+    @contextmanager
+    def hold(self, stopping: threading.Event) -> Iterator[bool]:
+        """Provide True while holding the lock, or False if the consumer stops before it gets the lock."""
+        while not self._lock.acquire(timeout=_STOP_TIMEOUT):
+            if stopping.is_set():
+                yield False
+                return
+
+        try:
+            yield True
+        finally:
+            self._lock.release()
+
+    def close(self) -> None:
+        """Do nothing. `Registry` requires this method."""
+
+
+_scan_locks: Final = Registry[_ScanLock]()
+
+
+@contextmanager
+def prune_in_background(runtime: ConsumerContext, retention: RetentionConfig) -> Iterator[None]:
+    """Prune periodically until the block ends."""
+    stopping = threading.Event()
+    pause = _INTERVALS_BETWEEN_SCANS * retention.interval
+
+    def run() -> None:
+        stopping.wait(retention.interval)
+        while not stopping.is_set():
+            if runtime.health().ready:
+                prune_if_due(runtime, retention, stopping, share=_BACKGROUND_SHARE, min_pause=pause)
+            stopping.wait(pause)
+
+    thread = create_thread(target=run, name=f"pillarbox-pruner-{runtime.name}", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        stopping.set()
+        thread.join(_STOP_TIMEOUT)
+
+
+def prune_if_due(
+    runtime: ConsumerContext,
+    retention: RetentionConfig,
+    stopping: threading.Event,
+    *,
+    share: float = 0.5,
+    min_pause: float = 0.0,
+) -> None:
+    """Scan the consumer's records, unless another process is doing so or has just done so. Errors are logged.
+
+    Args:
+        share: The maximum fraction of the time spent on statements.
+        min_pause: The minimum number of seconds until the next scan.
+    """
+    if not retention.by_consumer:
+        return
+
+    try:
+        database = runtime.database_for_probe()
+        with _scan_locks.use(database_key(database), _ScanLock) as lock, lock.hold(stopping) as is_held:
+            if not is_held:
+                return
+
+            with shared_pool(database) as pool:
+                position = pool.run_periodic(partial(claim_scan, consumer=runtime.name), writes=True)
+
+            if position is None:
+                return
+
+            engine = create_own_engine(database, pool_size=1, timeouts=Timeouts(lock=1))
+            try:
+                scan = _Scan(runtime, retention, engine, stopping=stopping, position=position, share=share)
+                scan.run(min_pause)
+            finally:
+                engine.dispose()
+    except Exception as error:  # noqa: BLE001 - no error of pruning may stop the consumer
+        _log.warning("consumer %s: old inbox records are kept for now: %s", runtime.name, _describe(error))
+
+
+class _Scan:
+    """One claimed scan of a consumer's records."""
+
+    def __init__(
+        self,
+        runtime: ConsumerContext,
+        retention: RetentionConfig,
+        engine: Engine,
+        stopping: threading.Event,
+        position: str,
+        share: float,
+    ) -> None:
+        self._runtime = runtime
+        self._name = runtime.name
+        self._engine = engine
+        self._database = Transactions(engine, tries=2)
+        self._stopping = stopping
+        self._position = position
+        self._scanned = 0
+        # A requeue or a replay can publish a second copy this long after the first one.
+        self._requeue_window = max(OLD_EVENT_DAYS * DAY, retention.keep)
+        keep = max(retention.keep_inbox, self._requeue_window + REDELIVERY_WINDOW)
+        self._settings = InboxPruneSettings(keep, runtime.name, rate=retention.rate, share=share)
+
+    def run(self, min_pause: float) -> None:
+        try:
+            problem = ""
+            if self._skip_to_expired():
+                problem = self._delete_expired()
+
+            delete = partial(delete_history, keep=max(HISTORY_SECONDS, self._settings.keep), limit=self._settings.batch)
+            while not self._stopping.is_set() and self._database.write(delete):
+                self._stopping.wait(0.1)
+        except Exception as error:
+            with suppress(DatabaseError):  # The caller logs the first error.
+                self._save_position(pause=0)  # Another process of the consumer may succeed.
+                self._database.write(partial(save_outcome, consumer=self._name, problem=_describe(error)))
+            raise
+
+        if self._stopping.is_set():
+            self._save_position(pause=0)
+            return
+
+        self._position = ""
+        self._save_position(max(min_pause, self._scanned // _SCANNED_PER_SECOND))
+        self._database.write(partial(save_outcome, consumer=self._name, problem=problem))
+
+    def _skip_to_expired(self) -> bool:
+        """Advance to the first batch that could be deleted. Without one, there is no need to connect to the broker."""
+        pruner = InboxPruner(self._engine, self._settings, dry_run=True, after=self._position)
+        return any(self._run_steps(pruner))
+
+    def _delete_expired(self) -> str:
+        """Delete the expired records. Return why nothing was deleted, or an empty string."""
+        # The consumer's other processes may read other sources, and they share its records.
+        beats = self._database.read(partial(heartbeats.read, consumer=self._name))
+        sources = set(self._runtime.sources)
+        for beat in beats:
+            if beat.report.broker == self._runtime.broker.scheme:
+                sources.update(beat.report.sources)
+            elif beat.age < self._settings.keep:
+                return f"Its process {beat.instance} reads another broker ({beat.report.broker})."
+
+        message_age = self._read_oldest_message_age(sorted(sources))
+        # A database clock that has jumped forward makes the records look older, but not the broker's messages.
+        clock_lead = max(0.0, (self._database.read(clock.read) - datetime.now(UTC)).total_seconds())
+
+        settings = replace(self._settings, keep=message_age + self._requeue_window + clock_lead)
+        entry_id = str(uuid5(NAMESPACE_OID, f"{self._name} {datetime.now(UTC):%F}"))  # One audit entry for each day.
+        action = Action("prune", f"inbox records older than {age(settings.keep)}", self._name, "retention", entry_id)
+        pruner = InboxPruner(self._engine, settings, action=action, after=self._position)
+        deleted = sum(self._run_steps(pruner))
+        if deleted:
+            return ""
+
+        return f"The broker can still deliver messages that are up to {age(message_age)} old."
+
+    def _run_steps(self, pruner: InboxPruner) -> Iterator[int]:
+        """Yield the number of records in each batch, and then advance the position past it."""
+        while not self._stopping.is_set():
+            scanned_before = pruner.scanned
+            step = pruner.step()
+            self._scanned += pruner.scanned - scanned_before
+            yield step.removed
+            if step.finished:
+                break
+
+            self._position = pruner.position
+            self._save_position(CLAIM_SECONDS + step.pause)
+            self._stopping.wait(step.pause)
+
+    def _read_oldest_message_age(self, sources: list[str]) -> float:
+        runtime = self._runtime
+        received_ages = dict[str, float]()
+        for message in runtime.loop_state().buffered:
+            if message.payload is not None:  # Another producer's message may have only the time at which it was parsed.
+                continue
+
+            seconds = event_age(message, datetime.now(UTC))
+            if seconds > received_ages.get(message.source, 0.0):
+                received_ages[message.source] = seconds
+
+        at_least = self._settings.keep - self._requeue_window
+        return read_oldest_message_age(runtime.broker, self._name, sources, received_ages, at_least)
+
+    def _save_position(self, pause: float) -> None:
+        self._database.write(partial(save_position, consumer=self._name, position=self._position, pause=pause))
+
+
+def _describe(error: Exception) -> str:
+    return str(error) if isinstance(error, PillarboxError) else mask_text(repr(error))

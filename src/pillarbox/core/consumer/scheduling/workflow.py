@@ -1,0 +1,539 @@
+"""The life of a message in a consumer. `Workflow.advance` lists its steps in order.
+
+    broker ──poll──▶ work queue ──take──▶ workers: inbox record, handlers, commit
+      ▲               │  ▲  │  ◀──outcomes───┘
+      └─acknowledge───┘  │  └──park──▶ pillarbox_inbox_parked
+                         └───claim───────┘
+
+Three rules together apply each event once and in order:
+
+* A message is acknowledged only after its inbox record or its parked row is committed, unless the application has
+  chosen to drop it. After a crash, the broker delivers the others again, and the inbox identifies the duplicates.
+* A job stays in progress until then, so no later job of its key starts (``scheduling/key_order.py``).
+* A hold has at most one claim in this process. A claim exists here only from when the database has stored it until the
+  database has stored its release, and only the parking worker adds claims.
+
+`advance` chooses the step that follows an outcome. Jobs also move without it:
+
+* A step begins: `RunPolicy.start` gives jobs to a worker, and `list_writes` and `begin_checks` to the parking worker.
+* Time passes: `claim_long_handlers`, `release_waiting_claims`, `park_waiting_events` and `Scheduler.release_due`.
+* A handler ends while its event is being claimed: `settle` keeps the outcome until the claim has a result.
+* The parking worker cannot finish a step: `refuse` and `abandon_checks`.
+* A check or a partition's lease expires, or an event has arrived twice: ``scheduling/quick_handlers.py``.
+* The broker takes messages back: `Scheduler.remove_revoked`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from math import inf
+from typing import Final, assert_never
+
+from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.core.consumer.scheduling import backlogs
+from pillarbox.core.consumer.scheduling.claim_budget import ClaimBudget
+from pillarbox.core.consumer.scheduling.jobs import (
+    Arrived,
+    AwaitingClaim,
+    Checked,
+    Claim,
+    ClaimDenied,
+    Claimed,
+    Claiming,
+    ClaimKind,
+    ClaimResult,
+    Crashed,
+    Done,
+    InParkingWorker,
+    Job,
+    JobOutcome,
+    KeyQueue,
+    Mode,
+    NeedsRecord,
+    NotAttempted,
+    Park,
+    ParkCommitted,
+    Postpone,
+    Postponed,
+    RecordCommitted,
+    Running,
+    Step,
+    WaitForDatabase,
+    Waiting,
+    WorkerResult,
+)
+from pillarbox.core.consumer.scheduling.key_order import Scheduler
+from pillarbox.core.consumer.scheduling.quick_handlers import CheckRound, QuickHandlers
+from pillarbox.core.consumer.scheduling.run_policy import RunPolicy
+from pillarbox.core.inbox.checks import CheckResult
+from pillarbox.core.inbox.claims import ClaimedHold
+from pillarbox.core.inbox.parking import STATEMENT_BYTES
+
+HELD_WRITE_DELAY_SECONDS: Final = 0.02
+"""How long an event behind a hold waits for others that can be parked in the same transaction."""
+
+TURN_SECONDS: Final = 1.0
+"""A claim starts no further event after this long, so that the other due holds get their turn."""
+
+REFUSED_DELAY_SECONDS: Final = 0.5
+"""How long an event waits in the buffer if there is no room to park it behind its key's backlog."""
+
+SUCCESSOR_SECONDS: Final = 10.0
+"""How long a partition's new owner gets to finish an event that the previous owner has parked too late."""
+
+
+StepOutcome = Arrived | CheckResult | ClaimResult | WorkerResult | RecordCommitted | ParkCommitted
+
+
+class Workflow:
+    """Moves jobs from step to step. It performs no I/O, and the caller holds the lock of the `WorkQueue`.
+
+    Attributes:
+        claims: This process's claims, by hash.
+        writes: The writes that wait for the parking worker, by their first job.
+    """
+
+    def __init__(
+        self, scheduler: Scheduler, policy: RunPolicy, capacity: backlogs.ParkedCapacity, sharing: backlogs.Sharing
+    ) -> None:
+        self.claims: dict[int, Claim] = {}
+        self.writes: dict[Job, Write] = {}
+        self.budget = ClaimBudget(scheduler, policy)
+        self.quick_handlers = QuickHandlers(scheduler)
+        self.capacity = capacity
+        self.sharing = sharing
+        self._scheduler = scheduler
+        self._policy = policy
+
+    def advance(self, job: Job, outcome: StepOutcome, now: float) -> None:
+        """Start the step that follows an outcome. A new event whose transaction commits needs only steps 1 and 3."""
+        match outcome:
+            # 1. Queue the message behind the earlier ones of its key (``running/polling.py``).
+            case Arrived():
+                self._scheduler.add(job, self._choose_first_step(job, outcome))
+
+            # 2. Without a transaction, check or claim the event, so that no duplicate runs (``parking/worker.py``).
+            case CheckResult():
+                self._continue_after_check(job, outcome, now)
+            case ClaimResult():
+                self._continue_after_claim(job, outcome, now)
+
+            # 3. A worker inserts the inbox record, runs the handlers and commits (``running/processor.py``).
+            case Done() if job.claim is None:  # The usual case. `finish` has the polling thread acknowledge it.
+                self._scheduler.finish(job)
+            case NotAttempted() | WaitForDatabase():
+                self._scheduler.requeue(job)
+            case Postpone(seconds, problem):
+                self._scheduler.requeue(job, Postponed(job.first_step, now + seconds), problem)
+            case Crashed():  # The job stays in progress, so that no later event of its key starts.
+                if job.claim:
+                    self.claims.pop(job.claim.key_hash, None)
+
+            # 4. Store what the worker has not committed: a release, a record or a failure (``parking/worker.py``).
+            case Done() | NeedsRecord() | Park() if job.claim and _ends_claim(job, job.claim, outcome, now):
+                self._release(job, job.claim, outcome)
+            case NeedsRecord():
+                job.state = InParkingWorker()
+                self.quick_handlers.to_record.append(job)
+            case Park(failure):
+                job.state = InParkingWorker()
+                due = now if failure else now + HELD_WRITE_DELAY_SECONDS
+                self.writes[job] = ParkEvents(job, outcome, due=due)
+
+            # 5. Acknowledge the message (``running/polling.py``), and let the next one of its key start.
+            case Done() | RecordCommitted():
+                ownership = job.ownership
+                if isinstance(ownership, Claimed) and ownership.parked:
+                    ownership.claim.finished.append(ownership.parked.event_id)
+                self._scheduler.finish(job)
+            case ParkCommitted():
+                # When a parked event is due, a process claims it, and it arrives at step 1 (`add_claimed`).
+                self._scheduler.finish(job)
+            case _:
+                assert_never(outcome)
+
+    def settle(self, outcomes: Iterable[JobOutcome], now: float) -> None:
+        """Advance the jobs that a worker has taken together. None overtakes an unfinished job of its key."""
+        blocked_queues: set[KeyQueue] = set()
+        for job, outcome in outcomes:
+            if isinstance(outcome, Done) and isinstance(job.state, Running) and job.atomic and job.claim is None:
+                self.advance(job, outcome, now)  # Nothing remains to be stored, so the other jobs do not matter.
+                continue
+
+            if job.queue in blocked_queues:  # It is parked or tried again after the earlier event of its key.
+                job.failure = outcome.failure if isinstance(outcome, Park) else None
+                self.advance(job, NotAttempted(), now)
+                continue
+
+            if isinstance(outcome, Done | NeedsRecord):
+                self.budget.record_success(job, now)
+            else:
+                blocked_queues.add(job.queue)
+
+            if isinstance(job.state, Claiming):
+                job.state = AwaitingClaim(outcome)
+            else:
+                self.advance(job, outcome, now)
+
+    def _choose_first_step(self, job: Job, arrived: Arrived) -> Step:
+        if job.claim:
+            if job.queue.jobs and not job.atomic:
+                return Step.CHECK  # An operator can discard an event while the earlier ones of its claim run.
+            return job.handler_step
+
+        if arrived.must_be_claimed:
+            return Step.CLAIM
+        if job.atomic:
+            return Step.APPLY_NEW
+        if self.quick_handlers.is_leased:
+            return Step.CHECK
+        return Step.CLAIM
+
+    def _continue_after_check(self, job: Job, result: CheckResult, now: float) -> None:
+        if result is CheckResult.RECORDED:
+            self.advance(job, Done(), now)
+        elif job.claim:
+            self._scheduler.requeue(job, Waiting(job.handler_step))
+        elif result is CheckResult.HELD:
+            self._scheduler.requeue(job, Waiting(Step.PARK))
+        elif result is CheckResult.NEW and job.size <= STATEMENT_BYTES:  # The database may refuse a larger event.
+            self._scheduler.requeue(job, Checked(now))
+        else:
+            self._scheduler.requeue(job, Waiting(Step.CLAIM))
+
+    def _continue_after_claim(self, job: Job, result: ClaimResult, now: float) -> None:
+        scheduler = self._scheduler
+        claim = result.claim
+        scheduler.acknowledge(job)
+        if claim:
+            self._add_claim(claim)
+            scheduler.set_claim(job, Claimed(claim))
+
+        match job.state:
+            case Claiming():
+                job.state = Running() if claim else ClaimDenied()
+            case AwaitingClaim(outcome):
+                self.advance(job, outcome, now)
+            case _ if claim and not job.atomic and self.quick_handlers.is_lost(job.incoming):
+                # The partition's new owner may have checked the event before this claim was committed.
+                self._release(job, claim, Park(), delay=SUCCESSOR_SECONDS)
+            case _ if claim:
+                scheduler.requeue(job)
+            case _:
+                if result.found_hold and len(job.queue.jobs) > 1:  # Park the key's other events together.
+                    scheduler.change_step(job.queue.jobs[1], Step.PARK)
+
+                self.advance(job, ParkCommitted(), now)
+
+    def _release(self, job: Job, claim: Claim, outcome: Done | NeedsRecord | Park, delay: float = 0.0) -> None:
+        job.state = InParkingWorker()
+        self.writes[job] = ReleaseClaim(job, outcome, claim, delay)
+        self.budget.remove(claim)
+
+    # The rules that depend on how long events have waited or run
+
+    def claim_long_handlers(self, now: float) -> None:
+        for job in self._policy.running:
+            if self.quick_handlers.needs_claim(job, now):
+                self._claim_running(job)
+
+    def relies_on_lease(self) -> bool:
+        """Return whether a handler has started without a claim, and the database does not know of it yet."""
+        is_claiming = any(isinstance(write, ParkAndClaim) and write.has_started for write in self.writes.values())
+        return is_claiming or bool(self.quick_handlers.to_record)
+
+    def release_waiting_claims(self, now: float, *, release_all: bool) -> None:
+        for claim in reversed(self.claims.values()):
+            job = claim.queue.jobs[0]
+            if job.ready_for is None:
+                continue
+
+            if release_all or backlogs.should_release(job, self._scheduler, self._policy, self.budget, now):
+                self._scheduler.take_job(job)
+                self._release(job, claim, Park())
+
+    def park_waiting_events(self, now: float, offered_sources: Collection[str], *, buffer_is_full: bool) -> None:
+        """Park events that cannot start soon, if that lets other keys or other processes continue."""
+        scheduler = self._scheduler
+        policy = self._policy
+        if not self.capacity.accepts_backlog:
+            return
+
+        if self.budget.is_helping:
+            offered_sources = ()  # A parked event would wait behind the whole shared backlog.
+        elif self.capacity.usage.events < backlogs.MAX_EVENTS_FOR_OTHER_PROCESSES:
+            for job in backlogs.find_unordered_events(scheduler, policy, now):
+                scheduler.change_step(job, Step.PARK)
+
+        for job in self.sharing.choose_events(offered_sources, now, buffer_is_full=buffer_is_full):
+            scheduler.change_step(job, Step.PARK)
+
+        if buffer_is_full:
+            for queue in backlogs.find_busy_keys(scheduler, policy, now):
+                self._park_backlog(queue, now)
+
+    def _park_backlog(self, queue: KeyQueue, now: float) -> None:
+        first = queue.jobs[0]
+        waiting = queue.jobs[max(1, queue.in_progress)]
+        runs_alone = first in self._policy.running and queue.in_progress == 1
+        is_parked = first.claim is not None or isinstance(first.state, ClaimDenied)
+
+        if runs_alone and is_parked:
+            self._scheduler.take_job(waiting)
+            self.writes[waiting] = ParkEvents(waiting, Park())
+        elif runs_alone and now - first.started_at > backlogs.BACKLOG_SECONDS and first.size <= STATEMENT_BYTES:
+            self._claim_running(first)  # It must be parked first, or it would be redelivered behind the others.
+        elif not (waiting.in_progress or waiting.claim):
+            self._scheduler.change_step(waiting, Step.PARK)
+
+    def _claim_running(self, job: Job) -> None:
+        if job.claim is None and isinstance(job.state, Running):
+            job.state = Claiming()
+            self.writes[job] = ParkAndClaim(job)
+
+    # Called by the parking worker
+
+    def due_at(self, now: float, *, may_start: bool) -> float:
+        """Return the time at which the parking worker has work."""
+        ready = self._scheduler.ready
+        if self.quick_handlers.to_record or (may_start and ready[Step.PARK]):
+            return now
+        if may_start and ready[Step.CHECK] and self.budget.count_checks(now):
+            return now
+        if may_start and ready[Step.CLAIM] and self.budget.count_free(ClaimKind.NEW, now):
+            return now
+
+        next_write_at = min(write.due for write in self.writes.values()) if self.writes else inf
+        return min(next_write_at, self.sharing.count_at, self.budget.next_search_at(now, may_start=may_start))
+
+    def is_running(self, claim: Claim) -> bool:
+        return bool(claim.queue.jobs) and claim.queue.jobs[0] in self._policy.running
+
+    def has_unstored_results(self) -> bool:
+        """Return whether a handler without a transaction has succeeded, and its result still waits to be stored."""
+        if self.quick_handlers.to_record:
+            return True
+
+        for job, write in self.writes.items():
+            if isinstance(job.state, AwaitingClaim) and isinstance(job.state.outcome, NeedsRecord):
+                return True
+            if isinstance(write, ReleaseClaim) and isinstance(write.outcome, NeedsRecord):
+                return True
+
+        return False
+
+    def list_busy_hashes(self) -> set[int]:
+        """Return the holds that must not be claimed, because this process may be running their first event."""
+        unclaimed = [job for job in self._policy.running if isinstance(job.state, ClaimDenied)]
+        unclaimed += [job for job, write in self.writes.items() if isinstance(write, ParkAndClaim)]
+        return self.claims.keys() | {job.key_hash for job in unclaimed}
+
+    def add_claimed(
+        self, holds: Iterable[ClaimedHold], mode_of: Callable[[IncomingMessage], Mode], claimed_at: float, now: float
+    ) -> None:
+        """Queue the events of holds that the parking worker began to claim at the time ``claimed_at``."""
+        for hold in holds:
+            kind = ClaimKind.RETRY if hold.events[0].is_retry else ClaimKind.HELD
+            claim = Claim(
+                key_hash=hold.key_hash,
+                kind=kind,
+                queue=KeyQueue(None),
+                renewed_at=claimed_at,
+                queued_at=now,
+                crashes=hold.crashes,
+            )
+
+            for parked in hold.events:
+                incoming = IncomingMessage(
+                    source=parked.source,
+                    headers=parked.headers,
+                    body=parked.body,
+                    key=parked.key,
+                    position=None,
+                    redelivered=True,
+                    origin=parked.origin,
+                )
+                mode = mode_of(incoming)
+                job = Job(
+                    incoming=incoming,
+                    queue=claim.queue,
+                    size=0,
+                    atomic=mode.atomic,
+                    needs_own_transaction=parked.attempts > 0 or hold.crashes > 0 or not mode.shares_batch,
+                    queued_at=now,
+                )
+                self._scheduler.set_claim(job, Claimed(claim, parked))
+                self.advance(job, Arrived(), now)
+
+            self._add_claim(claim)
+
+    def _add_claim(self, claim: Claim) -> None:
+        self.claims[claim.key_hash] = claim
+        self.budget.add(claim)
+
+    def list_writes(self, now: float, *, may_start: bool, ignore_backoff: bool = False) -> list[Write]:
+        """Return the writes to store now. Each stays pending until it is passed to `complete` or `refuse`."""
+        if may_start:
+            self._start_writes(now)
+
+        writes = [write for write in self.writes.values() if ignore_backoff or not write.errors or write.due <= now]
+        for write in writes:
+            if isinstance(write, ParkEvents) and not write.errors:
+                self._add_later_jobs(write)
+
+        return writes
+
+    def _start_writes(self, now: float) -> None:
+        """Create the writes for the jobs that wait to be parked, and for as many claims as the budget allows."""
+        scheduler = self._scheduler
+        while jobs := scheduler.take(now, limit=1, step=Step.PARK):
+            job = jobs[0]
+            if not self.quick_handlers.postpone_copy(job, job.event_id, now):
+                self.writes[job] = ParkEvents(job, Park())
+
+        if not scheduler.ready[Step.CLAIM]:
+            return
+
+        claims = min(self.budget.count_free(ClaimKind.NEW, now), len(scheduler.ready[Step.CLAIM]))
+        for _ in range(claims):
+            (job,) = scheduler.take(now, limit=1, step=Step.CLAIM)
+            if not self.quick_handlers.postpone_copy(job, job.event_id, now):
+                self.writes[job] = ParkAndClaim(job)
+
+    def _add_later_jobs(self, write: ParkEvents) -> None:
+        failure = write.outcome.failure
+        if failure is None or failure.holds_key:
+            limit = inf if failure else self.capacity.max_backlog - 1
+            write.later_jobs += self._scheduler.take_following(write.job, max_size=STATEMENT_BYTES, limit=limit)
+
+    def complete(self, write: Write, now: float, claim_result: ClaimResult = ClaimResult()) -> None:
+        """Advance the jobs of a write that is committed. Only a `ParkAndClaim` has a ``claim_result``."""
+        job = write.job
+        del self.writes[job]
+
+        match write:
+            case ParkAndClaim():
+                self.advance(job, claim_result, now)
+            case ParkEvents():
+                for parked_job in (job, *write.later_jobs):
+                    self.advance(parked_job, ParkCommitted(), now)
+            case ReleaseClaim():
+                del self.claims[write.claim.key_hash]
+                # The claim's remaining events are read again with the next claim.
+                following = self._scheduler.take_following(job) if job.parked else []
+                for released_job in (job, *following):
+                    self.advance(released_job, ParkCommitted(), now)
+
+    def refuse(self, write: ParkEvents | ParkAndClaim, now: float) -> None:
+        """Leave the jobs of a write in the buffer, because there is no room for more of their key's backlog."""
+        del self.writes[write.job]
+        self._scheduler.requeue(write.job, Postponed(write.job.first_step, now + REFUSED_DELAY_SECONDS))
+        if isinstance(write, ParkEvents):
+            for job in write.later_jobs:
+                self._scheduler.requeue(job)
+
+    def begin_checks(self, now: float, *, may_start: bool) -> CheckRound:
+        """Return the jobs to record and to check. Pass them to `complete_checks` or `abandon_checks`."""
+        has_work = self.quick_handlers.to_record or self._scheduler.ready[Step.CHECK]
+        limit = self.budget.count_checks(now) if may_start and has_work else 0
+        return self.quick_handlers.begin_round(limit, now)
+
+    def complete_checks(self, checks: CheckRound, results: Mapping[str, CheckResult], now: float) -> None:
+        for job in checks.to_record:
+            self.advance(job, RecordCommitted(), now)
+        for event_id, job in checks.to_check:
+            self.advance(job, results[event_id], now)
+
+    def abandon_checks(self, checks: CheckRound, now: float, *, is_outage: bool) -> None:
+        """Repeat a failed round after an outage. After another error, use claims, so only the faulty event fails."""
+        for _, job in checks.to_check:
+            if is_outage or job is not job.queue.jobs[0]:
+                self._scheduler.requeue(job)
+            elif job.claim:
+                self._release(job, job.claim, Park())
+            else:
+                self._scheduler.requeue(job, Waiting(Step.CLAIM))
+
+        for job in checks.to_record:
+            if is_outage:
+                self.quick_handlers.to_record.append(job)
+            elif job.claim:
+                self._release(job, job.claim, NeedsRecord())
+            else:
+                job.state = AwaitingClaim(NeedsRecord())
+                self.writes[job] = ParkAndClaim(job, due=now + HELD_WRITE_DELAY_SECONDS)
+
+
+def _ends_claim(job: Job, claim: Claim, outcome: WorkerResult, now: float) -> bool:
+    """Return whether to release the claim after this job, instead of running its next event."""
+    if isinstance(outcome, Park) or claim.kind is ClaimKind.NEW or job is job.queue.jobs[-1]:
+        return True
+    return job.queue.in_progress == 1 and now - claim.queued_at >= TURN_SECONDS
+
+
+# The changes to holds that wait for the parking worker. Their jobs stay in progress until they are stored.
+
+
+@dataclass(eq=False, slots=True)
+class _Write:
+    """A change to the hold of ``job``.
+
+    Attributes:
+        due: The monotonic time by which to store it, or after an error, the time of the next try.
+        errors: The number of failed tries. A try whose response was lost may have been committed.
+        problem: The latest error, for health checks.
+    """
+
+    job: Job
+    due: float = field(default=0.0, kw_only=True)
+    errors: int = field(default=0, kw_only=True)
+    problem: str = field(default="", kw_only=True)
+
+    @property
+    def key_hash(self) -> int:
+        return self.job.claim.key_hash if self.job.claim else self.job.key_hash
+
+    def postpone(self, until: float, problem: str = "") -> None:
+        self.due = until
+        self.problem = problem
+        self.errors += 1
+
+
+@dataclass(eq=False, slots=True)
+class ParkEvents(_Write):
+    """Park a message that has failed or must wait, and the ``later_jobs`` of its key."""
+
+    outcome: Park
+    later_jobs: list[Job] = field(default_factory=list)
+
+    @property
+    def may_be_refused(self) -> bool:
+        """True if the events could also wait in the buffer."""
+        return self.outcome.failure is None and not self.errors
+
+
+@dataclass(eq=False, slots=True)
+class ParkAndClaim(_Write):
+    """Park a message, and claim it unless its key already has a hold."""
+
+    @property
+    def has_started(self) -> bool:
+        """True if a worker has taken the job, which then continues whether or not it gets the claim."""
+        return isinstance(self.job.state, Claiming | AwaitingClaim)
+
+    @property
+    def may_be_refused(self) -> bool:
+        return not (self.has_started or self.errors)
+
+
+@dataclass(eq=False, slots=True)
+class ReleaseClaim(_Write):
+    """Store the outcome of a claim's last job, and end the claim. An unused hold is due in ``delay`` seconds."""
+
+    outcome: Done | NeedsRecord | Park
+    claim: Claim
+    delay: float = 0.0
+
+
+Write = ParkEvents | ParkAndClaim | ReleaseClaim

@@ -1,0 +1,247 @@
+"""A pool of the connections on which consumers run transactions.
+
+SQLAlchemy's pool does not fit. It cannot hold Django's connections, never closes idle ones, and raises an error when
+the server refuses another connection. Here, the caller then waits for one of the open connections.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from sqlalchemy import Connection
+from sqlalchemy.exc import SQLAlchemyError
+
+from pillarbox.core.consumer.reporting.error_reporting import describe_database_error
+from pillarbox.core.consumer.transactions.isolation import Isolation
+from pillarbox.core.consumer.transactions.transaction_guard import TransactionGuard
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.drivers.private_sqlalchemy import restore_execution_options
+from pillarbox.support.process.futures import wait_for_future
+from pillarbox.support.text.logs import LogRateLimiter, get_logger
+
+_log = get_logger("pillarbox.consumer")
+
+IDLE_SECONDS: Final = 10.0
+"""`ConnectionPool.close_unused` closes the connections that nobody has used for this long."""
+
+OVERFLOW_WAIT_SECONDS: Final = 0.5
+"""A full pool opens another connection if none has come back for this long, so slow transactions cannot stop others.
+
+A long queue alone is no reason. More connections would not help a busy process or server.
+"""
+
+SLOW_CONNECT_SECONDS: Final = 5.0
+"""Replaces `OVERFLOW_WAIT_SECONDS` while a connection is being opened."""
+
+CONNECT_RETRY_SECONDS: Final = 2.0
+"""After the server has refused a connection, a pool that still has connections does not try again for this long."""
+
+
+@dataclass(eq=False, slots=True)
+class OpenConnection:
+    """A connection, and the settings of its session on the server.
+
+    Attributes:
+        idle_timeout: The seconds after which the server ends an idle transaction. None means the server's default.
+        restore_timeouts_sql: Set while the session has the timeouts of ``InboxConnection.write``.
+    """
+
+    connection: Connection
+    guard: TransactionGuard
+    idle_timeout: float | None
+    isolation: Isolation = field(default_factory=Isolation)
+    restore_timeouts_sql: str | None = None
+    used_at: float = field(default_factory=time.monotonic)
+    _execution_options: Any = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._execution_options = self.connection.get_execution_options()
+
+    def reset_tenant(self) -> None:
+        """Undo a handler's execution options, such as ``schema_translate_map``. This sends no statement."""
+        if self.connection.get_execution_options() is not self._execution_options:
+            restore_execution_options(self.connection, self._execution_options)
+
+    def close(self, *, may_be_broken: bool = False) -> None:
+        """Disconnect from the server. On SQLite, return the connection to the engine's pool."""
+        connection = self.connection
+        if connection.closed:
+            return
+
+        try:
+            if dialect_of(connection).has_server and not connection.invalidated:
+                if may_be_broken:
+                    connection.invalidate()  # close() would leave the session open if its rollback failed
+                else:
+                    connection.detach()  # the engine's pool must not reuse a session that has these timeouts
+
+            connection.close()
+        except SQLAlchemyError as error:
+            _log.debug("closing a database connection failed: %s", error)
+
+
+@dataclass(eq=False, slots=True)
+class Borrower:
+    """A worker that uses at most one of a pool's connections at a time.
+
+    Attributes:
+        has_own_limit: Ignore the pool's size, because the worker's consumer has an explicit ``workers`` setting.
+        must_give_up: Returns whether to raise the server's error instead of waiting any longer for an open connection.
+    """
+
+    pool: ConnectionPool
+    has_own_limit: bool = False
+    must_give_up: Callable[[], bool] = lambda: False
+
+
+class ConnectionPool:
+    """Lends connections in the order of the requests. It is thread-safe, and does not block an event loop.
+
+    Args:
+        size: The number of connections that the pool opens without waiting.
+        before_connect: Called before each new connection is opened.
+        is_internal: The application's code never gets these connections, so they can have their own planner settings.
+    """
+
+    def __init__(
+        self, size: int, before_connect: Callable[[], None] = lambda: None, *, is_internal: bool = False
+    ) -> None:
+        self.size = size
+        self.is_internal = is_internal
+        self._before_connect = before_connect
+        self._lock = threading.Lock()
+        self._free: list[OpenConnection] = []  # a stack, so that a light load keeps only one connection open
+        self._lent: dict[Borrower, OpenConnection | None] = {}  # None while the borrower is connecting
+        self._waiting: dict[Borrower, Future[None]] = {}
+        self._connect_after = 0.0
+        self._progress_at = 0.0  # when a connection was last given back, or began or finished connecting
+        self._log_limiter = LogRateLimiter()
+        self._is_closed = False
+
+    @property
+    def has_connections(self) -> bool:
+        with self._lock:
+            return bool(self._free) or any(self._lent.values())
+
+    def take(self, borrower: Borrower, connect: Callable[[], OpenConnection]) -> OpenConnection:
+        """Return a free connection, or the result of ``connect``. Call `give_back` later, even after an exception.
+
+        An error of ``connect`` is raised only if the pool has no other connection. This does not depend on the kind of
+        the error, because PostgreSQL's drivers do not all report a code for "too many connections".
+        """
+        has_waited = False
+        has_tried = False
+        turn: Future[None] | None
+        while True:
+            with self._lock:
+                if self._free and borrower not in self._lent:
+                    self._lent[borrower] = self._free.pop()
+                if opened := self._lent.get(borrower):
+                    return opened
+
+                if self._may_connect(borrower, has_waited=has_waited):
+                    self._waiting.pop(borrower, None)
+                    turn = None
+                    self._lent[borrower] = None
+                    self._progress_at = time.monotonic()
+                else:
+                    turn = Future()
+                    self._waiting[borrower] = turn  # An existing key keeps its position.
+
+            if turn is None:
+                self._connect(borrower, connect, is_retry=has_tried)
+                has_tried = True
+            else:
+                wait_for_future(turn, OVERFLOW_WAIT_SECONDS)
+                has_waited = True
+
+    def _may_connect(self, borrower: Borrower, *, has_waited: bool) -> bool:
+        if not self._lent or (has_waited and borrower.must_give_up()):
+            return True
+
+        now = time.monotonic()
+        max_wait = OVERFLOW_WAIT_SECONDS if all(self._lent.values()) else SLOW_CONNECT_SECONDS
+        is_stalled = has_waited and now - self._progress_at >= max_wait
+        may_grow = is_stalled or borrower.has_own_limit or len(self._lent) < self.size
+        return may_grow and now >= self._connect_after
+
+    def _connect(self, borrower: Borrower, connect: Callable[[], OpenConnection], *, is_retry: bool) -> None:
+        try:
+            self._before_connect()
+            opened = connect()
+        except SQLAlchemyError as error:
+            with self._lock:
+                del self._lent[borrower]
+                now = time.monotonic()
+                count = len(self._free) + sum(lent is not None for lent in self._lent.values())
+                # Another borrower's attempt may still succeed. Rely on that only once: if the server does not answer,
+                # some attempt is always in progress.
+                may_get_connection = count or (self._lent and not is_retry)
+                if not may_get_connection or borrower.must_give_up():
+                    raise
+
+                self._connect_after = now + CONNECT_RETRY_SECONDS
+                should_log = count and self._log_limiter.allow("refused", now) is not None
+
+            if should_log:
+                template = "cannot open another database connection, so the consumers continue with %d: %s"
+                _log.warning(template, count, describe_database_error(error))
+        else:
+            with self._lock:
+                self._lent[borrower] = opened
+                self._connect_after = 0.0
+                self._progress_at = time.monotonic()
+
+    def give_back(self, borrower: Borrower, *, is_closed: bool = False) -> None:
+        """Take back the borrower's connection, if it has one. With ``is_closed``, only stop counting it."""
+        with self._lock:
+            self._waiting.pop(borrower, None)
+            opened = self._lent.pop(borrower, None)
+            if opened is None or is_closed:
+                return
+
+            self._progress_at = time.monotonic()
+            if self._waiting:
+                first = next(iter(self._waiting))
+                self._lent[first] = opened
+                self._waiting.pop(first).set_result(None)
+            else:
+                self._free.append(opened)
+
+        if self._is_closed:
+            self.close_free()
+
+    def has_unused(self) -> bool:
+        with self._lock:
+            return bool(self._free) and _is_unused(self._free[0])
+
+    def close_unused(self, *, keep: int = 0) -> None:
+        """Close the connections that have been free for `IDLE_SECONDS`, but leave ``keep`` free ones open."""
+        unused = []
+        with self._lock:
+            while len(self._free) > keep and _is_unused(self._free[0]):
+                unused.append(self._free.pop(0))
+
+        for opened in unused:
+            opened.close(may_be_broken=True)
+
+    def close_free(self) -> None:
+        """Close all connections that are not in use, for example because they may lead to a server that has failed."""
+        with self._lock:
+            free, self._free = self._free, []
+        for opened in free:
+            opened.close(may_be_broken=True)
+
+    def close(self) -> None:
+        """Close the free connections now, and the others when they are given back."""
+        self._is_closed = True
+        self.close_free()
+
+
+def _is_unused(opened: OpenConnection) -> bool:
+    return time.monotonic() - opened.used_at >= IDLE_SECONDS

@@ -1,0 +1,546 @@
+"""The connection on which a consumer runs handlers and its own statements.
+
+A handler's writes must commit together with the *inbox record*, the row that marks the event as handled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cached_property
+from typing import Any, Final, Self, TypeVar
+
+from sqlalchemy.engine import Connection, Engine, Transaction
+from sqlalchemy.exc import DBAPIError, OperationalError, SQLAlchemyError
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
+
+from pillarbox.core.consumer.handlers.handler_calls import HandlerTransaction
+from pillarbox.core.consumer.handlers.handler_timeout import (
+    HandlerWatchdog,
+    Interrupter,
+    ShutdownInterrupted,
+    TaskInterrupter,
+    cancel_statement,
+    create_interrupter,
+)
+from pillarbox.core.consumer.handlers.registry import Handler, HandlerArgument
+from pillarbox.core.consumer.transactions.connection_pool import Borrower, OpenConnection
+from pillarbox.core.consumer.transactions.deferred_commit import DeferredCommit
+from pillarbox.core.consumer.transactions.handler_sessions import HandlerSessions, close_session
+from pillarbox.core.consumer.transactions.isolation import READ_COMMITTED, Isolation, level_error
+from pillarbox.core.consumer.transactions.own_schema import pin_inbox_schema
+from pillarbox.core.consumer.transactions.second_sessions import watch_call, watch_task
+from pillarbox.core.consumer.transactions.transaction_guard import TransactionGuard
+from pillarbox.db.application.transaction_state import driver_of
+from pillarbox.db.connections.engines import BEGIN_OPTION
+from pillarbox.db.connections.network_timeouts import (
+    copy_engine_with_timeouts,
+    reset_idle_timeout,
+    set_client_timeouts,
+    set_server_timeouts,
+)
+from pillarbox.db.connections.pooler import disable_prepare_behind_pooler, leads_to_pooler
+from pillarbox.db.dialects import POSTGRES, dialect_of
+from pillarbox.db.errors import ErrorKind, classify_error, is_conflict, rejects_all_writes, translate_error
+from pillarbox.db.inspection import check_schema
+from pillarbox.db.migrations.revision import refuse_outdated_tables
+from pillarbox.errors import HandlerTimeoutError, InvalidConsumerError, TablesMissingError
+from pillarbox.support.text.logs import get_logger
+
+T = TypeVar("T")
+
+_log = get_logger("pillarbox.consumer")
+
+IDLE_TIMEOUT_SECONDS: Final = 600.0
+"""The server ends a transaction that is idle for this long, so that a hung consumer cannot keep its locks.
+A transaction is also idle while its handler calls another service, but such calls normally take far less time."""
+
+PARKING_IDLE_TIMEOUT_SECONDS: Final = 10.0
+"""The same for a write on a connection of the parking pool, which locks holds and never runs the application's code."""
+
+LOCK_WAIT_SECONDS: Final = 5
+"""How long a statement in `InboxConnection.write` waits for a lock. Handlers keep the application's own limit."""
+
+_BETWEEN_POLLS_SECONDS: Final = 0.5
+
+
+class InboxConnection:
+    """Runs the transactions of one worker, one at a time.
+
+    With a ``borrower``, it takes a connection from that pool for each transaction. Otherwise it keeps one connection
+    until `close`. Pillarbox's own transactions run at READ COMMITTED, and handlers at the level of `choose_level`.
+    """
+
+    @staticmethod
+    def prepare_engine(engine: Engine) -> Engine:
+        """Return the engine for a consumer. On a server, that is a copy with timeouts and without a pool."""
+        return copy_engine_with_timeouts(engine) if dialect_of(engine).has_server else engine
+
+    def __init__(
+        self, engine: Engine, watchdog: HandlerWatchdog | None = None, borrower: Borrower | None = None
+    ) -> None:
+        self.engine = engine
+        self.dialect = dialect_of(engine)
+
+        handler_timeout = watchdog.timeout if watchdog is not None else None
+        self.idle_timeout = max(IDLE_TIMEOUT_SECONDS, 2 * (handler_timeout or 0.0))
+        self._is_internal = borrower is not None and borrower.pool.is_internal
+        self._write_idle_timeout = PARKING_IDLE_TIMEOUT_SECONDS if self._is_internal else self.idle_timeout
+        self._write_timeouts = self.dialect.limit_transaction(
+            lock_wait=LOCK_WAIT_SECONDS, idle=self._write_idle_timeout, force_idle=self._is_internal
+        )
+
+        self._watchdog = watchdog
+        self._borrower = borrower
+        self._opened: OpenConnection | None = None
+        self._transaction: Transaction | None = None
+        self._deferred_commits: list[DeferredCommit] = []  # one for each call of a handler in that transaction
+        self._must_reconnect = self._server_failed = False
+
+    @property
+    def _connection(self) -> Connection | None:
+        return self._opened.connection if self._opened else None
+
+    @property
+    def guard(self) -> TransactionGuard:
+        assert self._opened is not None, "call begin() first"
+        return self._opened.guard
+
+    @property
+    def lost(self) -> bool:
+        """True if the current connection is broken."""
+        return self._connection is not None and self._connection.invalidated
+
+    def find_conflict(self, error: Exception) -> Exception | None:
+        """Return the deadlock or serialization failure behind an error, even if a handler has caught or replaced it."""
+        if is_conflict(error):
+            return error
+        return self._opened.isolation.conflict if self._opened else None
+
+    def is_outage(self, error: BaseException) -> bool:
+        """Return whether a handler's error was caused by the database, and would occur for any event."""
+        return self.rejects_writes(error) or self.lost or self._is_driver_busy()
+
+    def rejects_writes(self, error: BaseException) -> bool:
+        """Return whether a handler or a commit failed because the database is read-only or its disk is full.
+
+        Unlike a lost connection, which the handler itself may have caused, this never counts as an attempt.
+        """
+        return rejects_all_writes(error)
+
+    def _is_driver_busy(self) -> bool:
+        """Return True if the driver is still busy. libpq may report this if the connection broke during a send."""
+        connection = self._connection
+        if connection is None or connection.closed or connection.invalidated:
+            return False
+        return driver_of(connection).busy(connection)
+
+    def check(self) -> None:
+        """Check that the consumer can use the database.
+
+        Raises:
+            DatabaseUnavailableError: The database cannot be reached (PB-004).
+            TablesMissingError: The inbox is not installed (PB-006).
+            SchemaMismatchError: The inbox is older than this release (PB-007).
+            AccessDeniedError: The credentials were rejected (PB-008).
+            InvalidConsumerError: The engine is in autocommit mode (PB-041).
+        """
+        is_sqlite = not self.dialect.has_row_locks
+        try:
+            connection = self._connect().connection
+            if is_sqlite:  # do not wait for the write lock, which could time out on a busy database
+                connection.execution_options(**{BEGIN_OPTION: "DEFERRED"})
+
+            check_schema(connection, part="inbox")
+            refuse_outdated_tables(connection, "inbox")
+            if driver_of(connection).autocommits(connection):
+                raise InvalidConsumerError(
+                    "The consumer's engine is in AUTOCOMMIT mode, so a handler's writes would not commit together "
+                    "with the inbox record.",
+                    fix="Give the consumer an engine without isolation_level='AUTOCOMMIT'.",
+                )
+
+            connection.rollback()
+            if is_sqlite:
+                self.close()  # discard the DEFERRED option, because later transactions must lock at BEGIN
+
+            self.release()
+        except DBAPIError as error:
+            self.close()
+            raise translate_error(error, self.engine.url) from error
+        except TablesMissingError:
+            self.close()  # Only a new connection finds the schema in which the inbox will be installed.
+            raise
+
+    def connect(self) -> Self:
+        """Get the connection for the next transaction now. Raises SQLAlchemy's errors."""
+        if self._connection is None or self._connection.closed:
+            self._connect()
+        return self
+
+    def choose_level(self, session_level: str | None = None) -> str:
+        """Return the isolation level for handlers: the application's own if it is stricter, otherwise READ COMMITTED.
+
+        ``session_level`` is the sessionmaker's level, which overrides the engine's. Raises SQLAlchemy's errors.
+        """
+        isolation = self._connect().isolation
+        level = session_level or isolation.application_level
+        if self.dialect.has_server and isolation.prevents_lost_updates(level):
+            return level
+        return READ_COMMITTED
+
+    def begin(self, level: str = READ_COMMITTED) -> Connection:
+        """Begin a transaction for handlers. Always call `end` afterwards. Raises SQLAlchemy's errors."""
+        opened = self._connect()
+        self._restore_timeouts(opened, self.idle_timeout)
+        self._set_level(opened, level)
+        opened.isolation.conflict = None
+        self._transaction = self._begin_transaction(opened.connection)
+        return opened.connection
+
+    def _set_level(self, opened: OpenConnection, level: str) -> None:
+        opened.isolation.set_level(opened.connection, level)
+
+    def _begin_transaction(self, connection: Connection) -> Transaction:
+        return connection.begin()
+
+    def _restore_timeouts(self, opened: OpenConnection, idle_timeout: float | None) -> None:
+        """Replace the timeouts that the connection's previous user has set, if they are not those of this handler."""
+        has_other_timeout = opened.idle_timeout != idle_timeout and self.dialect.has_server
+        if not (opened.restore_timeouts_sql or has_other_timeout):
+            return
+
+        try:
+            with opened.connection.begin():
+                if opened.restore_timeouts_sql:
+                    opened.connection.exec_driver_sql(opened.restore_timeouts_sql)
+                if has_other_timeout:
+                    reset_idle_timeout(opened.connection, idle_timeout)
+        except BaseException:
+            self.close()
+            raise
+
+        opened.restore_timeouts_sql = None
+        opened.idle_timeout = idle_timeout
+
+    def write(self, work: Callable[[Connection], T]) -> T:
+        """Run ``work`` in a separate transaction and commit it. Raises SQLAlchemy's errors.
+
+        The transaction is READ COMMITTED, has the idle timeout, and waits at most `LOCK_WAIT_SECONDS` for each lock.
+        On SQLite, the engine's busy timeout limits the wait.
+        """
+        opened = self._connect()
+        with self._own_transaction(opened):
+            self._prepare_write(opened.connection, opened)
+            return work(opened.connection)
+
+    def write_in_one_round_trip(self, work: Callable[[Connection], T]) -> T:
+        """Like `write`, but in autocommit mode on PostgreSQL. There, ``work`` must limit its own wait for locks."""
+        opened = self._connect()
+        # In autocommit mode, a statement runs at the server's default level, which may be stricter.
+        if self.dialect is not POSTGRES or opened.isolation.application_level != READ_COMMITTED:
+            return self.write(work)
+
+        connection = opened.connection
+        driver_connection = connection.connection.dbapi_connection
+        assert driver_connection is not None
+        try:
+            self._set_level(opened, READ_COMMITTED)
+            # `execution_options` would add one more callback to the long-lived connection each time.
+            connection.dialect.set_isolation_level(driver_connection, "AUTOCOMMIT")
+            with connection.begin():
+                result = work(connection)
+
+            connection.dialect.set_isolation_level(driver_connection, "READ COMMITTED")
+            return result
+        except BaseException as error:
+            self.require_reconnect(after_failover=classify_error(error) is ErrorKind.READ_ONLY)
+            raise
+        finally:
+            self.release()
+
+    def read(self, work: Callable[[Connection], T]) -> T:
+        """Run ``work``, which must not write, in a separate transaction. Raises SQLAlchemy's errors."""
+        opened = self._connect()
+        if not self.dialect.has_row_locks:  # Do not take SQLite's write lock, and discard this option afterwards.
+            opened.connection.execution_options(**{BEGIN_OPTION: "DEFERRED"})
+            self.require_reconnect()
+        if self._is_internal and time.monotonic() - opened.used_at > _BETWEEN_POLLS_SECONDS:
+            self._restore_timeouts(opened, opened.idle_timeout)  # MySQL would close the connection when the polls end.
+
+        with self._own_transaction(opened):
+            return work(opened.connection)
+
+    def _begin_own_transaction(self, opened: OpenConnection) -> None:
+        self._set_level(opened, READ_COMMITTED)
+        self._transaction = self._begin_transaction(opened.connection)
+
+    @contextmanager
+    def _own_transaction(self, opened: OpenConnection) -> Iterator[None]:
+        try:
+            self._begin_own_transaction(opened)
+            yield
+            self.commit()  # Also after a read, because psycopg discards its prepared statements after a rollback.
+        except (SQLAlchemyError, OSError) as error:
+            kind = classify_error(error)
+            if kind is not ErrorKind.LOCK_CONFLICT:
+                self.require_reconnect(after_failover=kind is ErrorKind.READ_ONLY)
+            raise
+        finally:
+            self.end()
+
+    def _prepare_write(self, connection: Connection, opened: OpenConnection) -> None:
+        if self._write_timeouts is not None and opened.restore_timeouts_sql is None:
+            connection.exec_driver_sql(self._write_timeouts.apply)
+            opened.restore_timeouts_sql = self._write_timeouts.restore
+
+    def call(self, handler: Handler, events: Sequence[HandlerArgument], sessions: HandlerSessions) -> None:
+        """Run a handler. If it is atomic, give it a new session in the open transaction.
+
+        Raises:
+            HandlerEndedTransactionError: The handler has tried to end the transaction (PB-043).
+            HandlerTimeoutError: The handler has run for too long (PB-049).
+            UncommittedWritesError: The handler has left uncommitted writes in another session (PB-061).
+        """
+        if not handler.atomic:
+            with watch_call(handler, self.engine), sessions.around_call(None):
+                self._call_with_timeout(handler, events, None)
+            return
+
+        connection = self._get_handler_connection()
+        session = sessions.create(handler, connection)
+        sync_session = session.sync_session if isinstance(session, AsyncSession) else session
+        with watch_call(handler, self.engine), sessions.around_call(sync_session):
+            sessions.join_transaction(sync_session, self.guard)
+            commit = DeferredCommit(sync_session, self.guard, handler.name, sessions.around_listeners)
+            self._deferred_commits.append(commit)
+            with commit.protect():
+                transaction = HandlerTransaction(session, connection, commit.write_pending_changes)
+                self._call_with_timeout(handler, events, transaction)
+
+    def _get_handler_connection(self) -> Connection | AsyncConnection:
+        return self.guard.connection
+
+    def _call_with_timeout(
+        self, handler: Handler, events: Sequence[HandlerArgument], transaction: HandlerTransaction | None
+    ) -> None:
+        if self._watchdog is None:
+            self._call(handler, events, transaction)
+        else:
+            interrupter = create_interrupter(self._cancel_statement)
+            self._run_with_watchdog(handler, events, lambda: self._call(handler, events, transaction), interrupter)
+
+    @contextmanager
+    def without_transaction(self) -> Iterator[None]:
+        """Surround handlers that run without a transaction. They may take hours, so do not keep a connection."""
+        if self._opened is not None:
+            self.close()
+        yield
+
+    def _run_with_watchdog(
+        self, handler: Handler, events: Sequence[HandlerArgument], run: Callable[[], None], interrupter: Interrupter
+    ) -> None:
+        assert self._watchdog is not None
+        try:
+            self._watchdog.run(handler.describe_call(events), run, interrupter)
+        except (HandlerTimeoutError, ShutdownInterrupted):
+            self.require_reconnect()  # the interrupt may have left the driver in an inconsistent state
+            raise
+
+    def _call(
+        self, handler: Handler, events: Sequence[HandlerArgument], transaction: HandlerTransaction | None
+    ) -> None:
+        result = handler.call(events, transaction)
+        if hasattr(result, "__await__"):
+            raise TypeError(f"The handler {handler.name!r} returned an awaitable, which will never be awaited.")
+
+    def _cancel_statement(self) -> None:
+        if self._connection is not None and self.guard.has_unfinished_statement:
+            cancel_statement(self._connection)
+
+    def commit(self) -> None:
+        """Commit the transaction, and then run the ``after_commit`` listeners of its handlers' sessions."""
+        assert self._transaction is not None, "call begin() first"
+        try:
+            self._transaction.commit()
+        except BaseException as error:
+            # Unless the COMMIT itself conflicted, the transaction may be open although SQLAlchemy considers it ended.
+            commit_conflicted = isinstance(error, DBAPIError) and error.statement is None and is_conflict(error)
+            if not commit_conflicted:
+                self.require_reconnect()
+            raise
+
+        self._end_sessions(committed=True)
+        self._commit_listeners_writes(self._transaction.connection)
+
+    def _commit_listeners_writes(self, connection: Connection) -> None:
+        """Commit the transaction that an ``after_commit`` listener may have begun through ``session.get_bind()``."""
+        if connection.in_transaction():
+            try:
+                connection.commit()
+            except Exception:  # noqa: BLE001 - the event is already committed
+                _log.exception("could not commit the statements of an after_commit listener")
+                self.require_reconnect()
+
+    def end(self) -> None:
+        """Roll back uncommitted work, and release the connection. Calling this again has no effect."""
+        self._try_to_roll_back()
+        if self._deferred_commits:
+            self._end_sessions(committed=False)
+            self._try_to_roll_back()  # A listener may have begun another transaction.
+
+        self._transaction = None
+        self.release()
+
+    def _end_sessions(self, *, committed: bool) -> None:
+        commits, self._deferred_commits = self._deferred_commits, []
+        for commit in commits:
+            commit.end(committed=committed)
+            close_session(commit.session)
+
+    def _try_to_roll_back(self) -> None:
+        if self._connection is not None and not self._connection.closed:
+            try:
+                self._roll_back(self._connection)
+            except SQLAlchemyError as error:
+                _log.debug("rolling back failed: %s", error)
+                self.require_reconnect()
+
+    def _roll_back(self, connection: Connection) -> None:
+        if self.guard.left_open and not connection.invalidated:
+            connection.connection.rollback()
+        connection.rollback()
+
+    def release(self) -> None:
+        """Give the connection back to its pool, if it has one. Close it instead if it may be in a bad state."""
+        opened = self._opened
+        if opened is None or self._must_reconnect or not self._is_reusable(opened):
+            self.close()
+            return
+
+        opened.reset_tenant()
+        opened.used_at = time.monotonic()
+        if self._borrower is not None:
+            self._use(None)
+            self._borrower.pool.give_back(self._borrower)
+
+    def require_reconnect(self, *, after_failover: bool = False) -> None:
+        """Do not use the current connection again. After a failover, also discard the pooled connections."""
+        if self._opened is not None:
+            self._must_reconnect = True
+            if after_failover:
+                self._server_failed = True
+
+    def close(self) -> None:
+        """Close the current connection. With a pool, there is none between two transactions."""
+        opened = self._opened
+        may_be_broken = self._must_reconnect
+        server_failed = self._server_failed or self.lost
+        self._must_reconnect = self._server_failed = False
+        try:
+            if opened is not None:
+                opened.close(may_be_broken=may_be_broken)
+        finally:
+            self._use(None)
+            if self._borrower is not None:
+                self._borrower.pool.give_back(self._borrower, is_closed=opened is not None)
+
+        if server_failed and self._borrower is not None:
+            self._borrower.pool.close_free()
+
+    def _use(self, opened: OpenConnection | None) -> None:
+        self._opened = opened
+
+    def _is_reusable(self, opened: OpenConnection) -> bool:
+        return not (opened.guard.left_open or opened.connection.closed or opened.connection.invalidated)
+
+    def _connect(self) -> OpenConnection:
+        borrower = self._borrower
+        started_at = time.monotonic()
+        while True:
+            try:
+                opened = self._opened
+                if opened is None:
+                    opened = borrower.pool.take(borrower, self._create) if borrower else self._create()
+            except BaseException:
+                self.close()
+                raise
+
+            self._use(opened)
+            # The server or a load balancer may have silently closed a connection that was idle for long.
+            idle_seconds = started_at - opened.used_at
+            has_short_timeout = self._is_internal and opened.restore_timeouts_sql
+            timeout = self._write_idle_timeout if has_short_timeout else IDLE_TIMEOUT_SECONDS
+            if idle_seconds <= 0 or (idle_seconds <= timeout / 2 and self._is_reusable(opened)):
+                return opened
+
+            self.close()
+
+    def _create(self) -> OpenConnection:
+        connection = self._open()
+        try:
+            guard = TransactionGuard(connection)
+            isolation = Isolation()
+            if self.dialect.has_server:  # SQLite needs no settings, and has only one isolation level
+                set_client_timeouts(connection)
+                with connection.begin():
+                    self._configure(connection)
+                    isolation.observe(connection)
+                    pin_inbox_schema(connection, lambda: guard.is_active)
+
+                connection = connection.execution_options(isolation_level="READ COMMITTED")
+        except self.engine.dialect.loaded_dbapi.Error as error:
+            connection.invalidate(error)
+            connection.close()
+            raise level_error(error) from error
+        except BaseException:
+            connection.close()
+            raise
+
+        return OpenConnection(connection, guard, self.idle_timeout, isolation)
+
+    def _open(self) -> Connection:
+        try:
+            return self.engine.connect()
+        except OSError as error:  # SQLAlchemy does not wrap asyncpg's timeouts and network errors
+            raise OperationalError("(connecting)", None, error) from error
+
+    def _configure(self, connection: Connection) -> None:
+        """Prepare a new connection to a server. This runs inside a transaction."""
+        disable_prepare_behind_pooler(connection)
+        set_server_timeouts(connection, self.idle_timeout)
+        if self._is_internal and self.dialect is POSTGRES and not leads_to_pooler(connection):
+            # The server keeps the plan of a prepared statement, even if it was made while the tables were empty.
+            # The cost that it assigns to a disabled plan type would trigger JIT.
+            connection.exec_driver_sql(
+                "SELECT set_config('enable_seqscan', 'off', false), set_config('jit', 'off', false)"
+            )
+
+
+class AsyncInboxConnection(InboxConnection):
+    """Gives async handlers an AsyncSession or AsyncConnection. Its methods must be called from a greenlet."""
+
+    @staticmethod
+    def prepare_engine(engine: Engine) -> Engine:
+        """Return a copy without a pool, also on SQLite. The pooled connections may belong to another event loop."""
+        return copy_engine_with_timeouts(engine)
+
+    @cached_property
+    def _async_engine(self) -> AsyncEngine:
+        return AsyncEngine(self.engine)
+
+    def _get_handler_connection(self) -> AsyncConnection:
+        return AsyncConnection(self._async_engine, self.guard.connection)
+
+    def _call_with_timeout(
+        self, handler: Handler, events: Sequence[HandlerArgument], transaction: HandlerTransaction | None
+    ) -> None:
+        """Run an async handler to completion, in a separate task so that it can be cancelled."""
+        coroutine: Any = handler.call(events, transaction, asynchronous=True)
+        interrupter = TaskInterrupter(asyncio.ensure_future(watch_task(coroutine)))
+        if self._watchdog is None:
+            interrupter.wait()
+        else:
+            self._run_with_watchdog(handler, events, interrupter.wait, interrupter)

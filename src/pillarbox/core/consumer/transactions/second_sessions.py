@@ -1,0 +1,326 @@
+"""Notice the sessions that a handler uses besides its own, such as a global ``scoped_session``.
+
+Such a *second session* is outside the transaction of the inbox record. That can be intended, so it causes only a
+warning. But no request's teardown ends its transaction. So the attempt fails if the handler leaves writes in it, and a
+transaction that has only read is closed. Otherwise the worker would keep its snapshot, its locks and its connection.
+
+The listener on the ``Session`` class only looks up a context variable, unless a handler's thread or task has begun a
+transaction in the session. From then on, a `_SessionLog` records who uses the session. Context variables cannot tell
+that, because the threads and tasks that a handler starts inherit them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import warnings
+import weakref
+from collections.abc import Awaitable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, Final
+
+from sqlalchemy import Connection, Engine, SingletonThreadPool, StaticPool, Transaction, event
+from sqlalchemy.orm import Session, SessionTransaction
+
+from pillarbox.core.consumer.handlers.registry import Handler
+from pillarbox.db.application.multi_engine import looks_like_read
+from pillarbox.db.application.sessions import same_engine
+from pillarbox.db.application.transaction_state import is_autocommit
+from pillarbox.db.connections.engines import is_in_memory
+from pillarbox.db.drivers.private_sqlalchemy import get_session_binds, observe_changes, session_has_opened
+from pillarbox.errors import PillarboxWarning, UncommittedWritesError
+from pillarbox.support.text.logs import get_logger
+
+_log = get_logger("pillarbox.consumer")
+
+_LOG_KEY: Final = "_pillarbox_log"  # An attribute of the session, because applications copy Session.info.
+
+
+class _Call:
+    """One call of a handler. Without a handler, it stands for the time that a worker spends between calls.
+
+    Attributes:
+        handler: The handler, until the call has ended.
+        changed_sessions: The second sessions in which this call has changed an object, or has run a write.
+        connected_sessions: The second sessions whose connections this call has used.
+    """
+
+    __slots__ = ("changed_sessions", "connected_sessions", "engine", "handler", "tasks", "thread")
+
+    def __init__(self, handler: Handler | None, engine: Engine) -> None:
+        self.handler = handler
+        self.engine = engine
+        self.thread = threading.current_thread()
+        self.tasks = [_current_task()] if engine.dialect.is_async else None
+        self.changed_sessions: set[Session] = set()
+        self.connected_sessions = weakref.WeakSet[Session]()
+
+    def is_current(self) -> bool:
+        """Return False in a thread or task that has only inherited the context variables."""
+        return threading.current_thread() is self.thread and (self.tasks is None or _current_task() in self.tasks)
+
+    def can_close(self, connection: Connection) -> bool:
+        """Return False if the connection needs the handler's own event loop, or is shared with other sessions."""
+        if connection.dialect.is_async and not self.engine.dialect.is_async:
+            return False
+        return not isinstance(connection.engine.pool, StaticPool | SingletonThreadPool)
+
+
+_User = _Call | threading.Thread | asyncio.Task[Any]
+
+_call: Final = ContextVar[_Call | None]("pillarbox_handler_call", default=None)
+
+
+def watch_worker(engine: Engine) -> None:
+    """Also record the transactions that this worker begins between calls, for example in a payload's validator."""
+    _call.set(_Call(None, engine))
+
+
+async def watch_task(coroutine: Awaitable[object]) -> object:
+    """Await an async handler, and count the task that runs it as the handler's own."""
+    call = _call.get()
+    if call is not None and call.tasks is not None:
+        call.tasks.append(_current_task())
+    return await coroutine
+
+
+@contextmanager
+def watch_call(handler: Handler, engine: Engine) -> Iterator[None]:
+    """Surround a call of a handler, and then end the transactions that it has left open in second sessions.
+
+    Raises:
+        UncommittedWritesError: They had writes, and the handler has raised no error of its own (PB-061).
+    """
+    call = _Call(handler, engine)
+    token = _call.set(call)
+    try:
+        yield
+    finally:
+        call.handler = None
+        _call.reset(token)
+        has_lost_writes = _roll_back_uncommitted_writes(call)
+        _close_read_transactions(call)
+
+    if has_lost_writes:
+        raise _create_error(handler)
+
+
+def _create_error(handler: Handler) -> UncommittedWritesError:
+    if handler.atomic:
+        return UncommittedWritesError(f"The handler {handler.name!r} left uncommitted writes in a second session.")
+
+    return UncommittedWritesError(
+        f"The handler {handler.name!r} has finished, but left uncommitted writes in a session. They were rolled back."
+        " The event is not retried, and a replay repeats the whole handler.",
+        fix="Commit the session in the handler or in a middleware. A CALL or WITH statement that only reads also needs"
+        " commit() or close(). Then replay the event, or make the missing writes yourself and discard it.",
+    )
+
+
+def _roll_back_uncommitted_writes(call: _Call) -> bool:
+    """Roll back the writes that the call has left in second sessions, and return whether there were any.
+
+    A session that someone else is still using stays untouched.
+    """
+    sessions, call.changed_sessions = call.changed_sessions, set()
+    has_lost_writes = False
+    for session in sessions:
+        log: _SessionLog | None = vars(session).get(_LOG_KEY)
+        if log is None or log.has_outer_connection:
+            continue
+
+        others = log.find_running_users()
+        calls = [user for user in others if isinstance(user, _Call)]
+        is_used_outside_handlers = len(calls) < len(others)
+        if is_used_outside_handlers or not log.has_uncommitted_writes(session):
+            continue
+
+        has_lost_writes = True
+        # If concurrent handlers write to one session, each of them must fail. So the last one rolls back.
+        if not any(session in other.changed_sessions for other in calls):
+            try:
+                session.rollback()
+            except Exception:  # noqa: BLE001 - the attempt fails anyway, and the other sessions must follow
+                _log.exception("could not roll back a handler's second session")
+
+    return has_lost_writes
+
+
+def _close_read_transactions(call: _Call) -> None:
+    """Close the transactions without writes that nobody else is using.
+
+    The application may have cached a session's objects. ``Session.rollback()`` would expire them, and
+    ``Session.close()`` would detach them.
+    """
+    for session in list(call.connected_sessions):
+        log: _SessionLog = vars(session)[_LOG_KEY]
+        if log.has_outer_connection or log.find_running_users() or log.has_uncommitted_writes(session):
+            continue
+
+        transaction = session.get_nested_transaction() or session.get_transaction()
+        while transaction is not None:
+            try:
+                transaction.close()
+            except Exception:  # noqa: BLE001 - nothing is lost, so the handler must not run again
+                _log.exception("could not end the transaction of a handler's second session")
+
+            transaction = transaction.parent
+
+
+class _SessionLog:
+    """Records who uses the current transaction of a second session, and whether a statement has written in it.
+
+    Attributes:
+        has_outer_connection: The session has joined a connection that someone else commits, such as a test's.
+    """
+
+    def __init__(self, session: Session) -> None:
+        self._session = weakref.ref(session)
+        self._users: set[_User] = set()
+        self._written: set[Transaction] = set()
+        self.has_outer_connection = False
+
+    def begin(self, session: Session) -> None:
+        # Assign these together, because another thread may share the session.
+        self._users, self._written, self.has_outer_connection = set(), set(), False
+        observe_changes(session, self._record_change)
+        self._record_use()
+        if session.dirty:  # A modification has begun this transaction, possibly before the session was observed.
+            self._record_change()
+
+    def add_connection(self, connection: Connection) -> None:
+        event.listen(connection, "before_cursor_execute", self._before_statement)
+        event.listen(connection, "after_cursor_execute", self._after_statement)
+        self._record_connection_use(connection)
+
+    def find_running_users(self) -> list[_User]:
+        return [user for user in tuple(self._users) if _is_running(user)]
+
+    def has_uncommitted_writes(self, session: Session) -> bool:
+        if session.new or session.deleted or any(map(session.is_modified, session.dirty)):
+            return True
+        return any(transaction.is_active for transaction in self._written)
+
+    def _record_use(self) -> _User:
+        call = _call.get()
+        if call is not None and call.is_current():
+            user: _User = call
+        else:
+            user = _current_task() or threading.current_thread()
+
+        if user not in self._users:  # A transaction that only reads can outlast any number of users.
+            self._users.difference_update([other for other in tuple(self._users) if not _is_running(other)])
+            self._users.add(user)
+        return user
+
+    def _record_change(self) -> None:
+        user = self._record_use()
+        session = self._session()
+        if not isinstance(user, _Call) or user.handler is None:
+            return
+        if session is not None and session not in user.changed_sessions:
+            # One call can use any number of sessions in a row, so forget those that have ended their transaction.
+            still_open = [other for other in user.changed_sessions if other.in_transaction()]
+            user.changed_sessions = {session, *still_open}
+
+    def _record_connection_use(self, connection: Connection) -> None:
+        user = self._record_use()
+        session = self._session()
+        if session is not None and isinstance(user, _Call) and user.can_close(connection):
+            user.connected_sessions.add(session)
+
+    def _before_statement(self, connection: Connection, *_others: Any) -> None:
+        self._record_connection_use(connection)
+        session = self._session()
+        if session is not None:
+            observe_changes(session, self._record_change)  # The statement may load objects after an expunge_all().
+        _warn_once(connection)
+
+    def _after_statement(self, connection: Connection, _cursor: Any, statement: str, *_others: Any) -> None:
+        transaction = connection.get_transaction()
+        if transaction is not None and not looks_like_read(statement) and not is_autocommit(connection):
+            self._written.add(transaction)
+            self._record_change()
+
+
+@event.listens_for(Session, "after_transaction_create")
+def _after_transaction_create(session: Session, transaction: SessionTransaction) -> None:
+    """Start to record a new transaction of a second session.
+
+    This is registered at import, because a new listener fails the threads that are calling the existing ones.
+    """
+    if transaction.parent is not None or isinstance(session.bind, Connection):
+        return
+
+    log: _SessionLog | None = vars(session).get(_LOG_KEY)
+    if log is None:
+        call = _call.get()
+        if call is None:
+            return
+
+        # This listener runs after those of the session's class, so their statements do not count as the handler's.
+        event.listen(session, "after_begin", _after_begin)
+        if not call.is_current() or any(isinstance(bind, Connection) for bind in get_session_binds(session)):
+            return
+
+        log = _SessionLog(session)
+        vars(session)[_LOG_KEY] = log
+
+    log.begin(session)
+
+
+def _after_begin(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
+    if transaction.parent is not None or isinstance(session.bind, Connection):
+        return
+
+    log: _SessionLog | None = vars(session).get(_LOG_KEY)
+    if session_has_opened(transaction, connection):
+        if log is not None:
+            log.add_connection(connection)
+        _warn_once(connection)
+    elif log is not None:
+        log.has_outer_connection = True
+
+
+def _warn_once(connection: Connection) -> None:
+    """Warn if a handler has its transaction, and a second session uses this connection to the same database."""
+    call = _call.get()
+    if call is None:
+        return
+
+    handler = call.handler
+    if handler is None or not handler.atomic:
+        return
+
+    if _is_same_database(connection.engine, call.engine) and handler.warnings.second_session.acquire(blocking=False):
+        warnings.warn(
+            f"The handler {handler.name!r} uses a second session on the consumer's database. That session does not see"
+            " the handler's writes, and can wait for the handler's locks. A retry repeats its commits. Unless you"
+            " intend that, as for an audit log, use the session that the handler receives.",
+            PillarboxWarning,
+            stacklevel=1,
+        )
+
+
+def _is_same_database(first: Engine, second: Engine) -> bool:
+    if same_engine(first, second):
+        return True
+
+    addresses = {(url.get_backend_name(), url.host, url.port, url.database) for url in (first.url, second.url)}
+    return len(addresses) == 1 and not is_in_memory(first.url)
+
+
+def _is_running(user: _User) -> bool:
+    if isinstance(user, _Call):
+        return user.handler is not None
+    if isinstance(user, threading.Thread):
+        return user in threading.enumerate()  # is_alive() can raise for gevent's greenlets.
+    return not user.done()
+
+
+def _current_task() -> asyncio.Task[Any] | None:
+    try:
+        return asyncio.current_task()
+    except RuntimeError:  # This thread runs no event loop.
+        return None
