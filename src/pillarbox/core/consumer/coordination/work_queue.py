@@ -5,7 +5,7 @@
 * The *parking worker* (``parking/worker.py``) writes outcomes such as failures to the database. It also claims
   parked events that are due, and adds them as jobs.
 
-``scheduling/workflow.py`` and ``scheduling/`` make the decisions. This module adds the one lock that protects them, and wakes the
+The modules in ``scheduling/`` make the decisions. This module adds the one lock that protects them, and wakes the
 threads. The lock is never held while a handler runs or during network I/O.
 """
 

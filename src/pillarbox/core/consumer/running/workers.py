@@ -1,8 +1,8 @@
 """The two ways to run a consumer's workers: in threads, or in asyncio tasks.
 
 A worker takes jobs from the `WorkQueue`, runs their handlers, and reports the outcomes. Workers start when there is
-work, and borrow a connection for each transaction (``transactions/shared_connections.py``). One more worker, the *parking worker*,
-runs for as long as the consumer does.
+work, and borrow a connection for each transaction (``transactions/shared_connections.py``). One more worker, the
+*parking worker*, runs for as long as the consumer does.
 
 Async workers run the same synchronous transaction code as the others, but inside a greenlet, as SQLAlchemy's
 AsyncSession does. Whenever that code waits for the database or a handler, other tasks can run.
