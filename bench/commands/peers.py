@@ -26,7 +26,6 @@ from bench.runs import Summary
 from bench.servers import describe_servers, fresh_virtual_host, log_progress
 
 CASES = ("sparse", "steady", "backlog")
-CLASSIC_ROUNDS = 3
 
 T = TypeVar("T")
 Round = Mapping[str, Figures]
@@ -110,7 +109,7 @@ def compare_backlog(options: argparse.Namespace, broker: str) -> Summary:
                 name: {"events_per_second": backlogs[name].sample_rate(tuning, "classic", seconds)}
                 for name, tuning in order
             }
-            for order in _alternate(finalists, min(options.rounds, CLASSIC_ROUNDS))
+            for order in _alternate(finalists, options.rounds)
         ]
         log_progress(f"classic queue: {classic}")
 
