@@ -78,7 +78,7 @@ class _PostgresAdapter(PlainConnection):
     )
 
     def identify_database(self) -> tuple[URL, str]:
-        ((user, host, port, database, process_id, identity),) = self.run(self._IDENTIFY).rows
+        [(user, host, port, database, process_id, identity)] = self.run(self._IDENTIFY).rows
         self._check_for_pooler(int(process_id))
         url = URL.create(self.scheme, username=user, host=host, port=int(port), database=database)
         return url, identity
@@ -288,7 +288,7 @@ class _PyMySQLAdapter(PlainConnection):
 
     def identify_database(self) -> tuple[URL, str]:
         result = self.run("SELECT DATABASE(), CONCAT_WS(' ', USER(), @@socket, @@character_set_client)")
-        ((database, identity),) = result.rows
+        [(database, identity)] = result.rows
         url = URL.create(self.scheme, host=self.connection.host, port=self.connection.port, database=database)
         return url, identity
 

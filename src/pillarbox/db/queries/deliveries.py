@@ -74,7 +74,7 @@ class DeliveryState(NamedTuple):
     @property
     def shown_states(self) -> list[EventState]:
         """The states to show to a user, worst first. "Sent" means that no inbox has a result for the event."""
-        states = [*self.in_consumers]
+        states = list(self.in_consumers)
         if self.state != "SENT":
             states.append(EventState(self.state))
         elif self.event.is_erased:
