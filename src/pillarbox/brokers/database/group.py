@@ -341,7 +341,7 @@ class GroupMember:
 
         if topic not in self.at_latest:
             sql = f"SELECT SUM(first_offset) FROM pillarbox_broker_partition WHERE {in_topic}"
-            ((pruned,),) = query(connection, sql)
+            [(pruned,)] = query(connection, sql)
             warn_about_deleted_history(self.consumer, topic, int(pruned))
 
         return rows

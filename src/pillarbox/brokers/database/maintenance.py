@@ -94,7 +94,7 @@ def _delete_messages(connection: Connection, partition_id: int, first: int, end:
     query(connection, lock, partition_id)
 
     sql = f"SELECT p.first_offset, {_FIRST_NEEDED_OFFSET} FROM pillarbox_broker_partition p WHERE p.id = ?"
-    ((current_first, needed),) = query(connection, sql, partition_id)
+    [(current_first, needed)] = query(connection, sql, partition_id)
     if end > needed or not first <= current_first < end:
         return 0
 

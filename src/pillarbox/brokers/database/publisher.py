@@ -85,13 +85,13 @@ class DatabasePublisher(Publisher):
         refuse_outdated_tables(connection, "outbox")
         if self._database.dialect is POSTGRES and self._database.is_separate:
             # Only the server knows the schema, because the role or the database can set the search_path too.
-            ((schema,),) = query(connection, _SELECT_SCHEMA)
+            [(schema,)] = query(connection, _SELECT_SCHEMA)
             self._identity = _identify(self._database, schema)
 
         if self._database.dialect is MYSQL:
             # The server drops the connection after a larger statement, which would look like an outage that never ends.
             # Escaping can double the size of a payload.
-            ((packet,),) = query(connection, "SELECT @@max_allowed_packet")
+            [(packet,)] = query(connection, "SELECT @@max_allowed_packet")
             self._max_bytes = min(self._configured_max_bytes, (packet - _STATEMENT_OVERHEAD) // 2)
 
     def identity(self) -> BrokerIdentity:

@@ -47,7 +47,7 @@ class RestoreDetector:
             name, count = row or (None, 0)
             expected = count if name == self.broker_name else 0
 
-        ((total,),) = self._broker.query("SELECT SUM(next_offset) FROM pillarbox_broker_partition")
+        [(total,)] = self._broker.query("SELECT SUM(next_offset) FROM pillarbox_broker_partition")
         published = int(total or 0)
         if published < expected:
             lost = counted(expected - published, "message")

@@ -87,11 +87,13 @@ class GroupMonitor:
         try:
             now = time.monotonic()
             self._polled_at = now
+
             if now >= self._check_due_at():
                 renews = now >= self._renewed_at + self._renewal_interval()
                 self._checked_at = now
                 if renews:
                     self._renewed_at = now
+
                 if members:
                     self._check(database, members, renews=renews)
             elif members:

@@ -27,7 +27,7 @@ def require_read_access(clients: KafkaClients, group: str, topics: Sequence[str]
     """
     admin = clients.admin()
     options: dict[str, Any] = {"include_authorized_operations": True, "request_timeout": timeout}
-    by_topic = admin.describe_topics(TopicCollection(sorted({*topics})), **options)
+    by_topic = admin.describe_topics(TopicCollection(sorted(set(topics))), **options)
     requests = {f"the topic {name!r}": request for name, request in by_topic.items()}
     requests[f"the group {group!r}"] = admin.describe_consumer_groups([group], **options)[group]
 

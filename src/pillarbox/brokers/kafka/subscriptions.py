@@ -69,7 +69,7 @@ class _GroupReader(KafkaReader):
         try:
             topics = self._clients.admin().list_topics(timeout=self._remaining).topics
             wanted = (destinations | {source for _, source in known}) & topics.keys()
-            partitions = {topic: [*topics[topic].partitions] for topic in sorted(wanted)}
+            partitions = {topic: list(topics[topic].partitions) for topic in sorted(wanted)}
 
             groups = self._list_groups()
             own = sorted({group for group, topic in known if topic in wanted})
@@ -77,7 +77,7 @@ class _GroupReader(KafkaReader):
             if len(names) > MAX_GROUPS:
                 self._problem = f"only {MAX_GROUPS} of {len(names):,} consumer groups were examined"
 
-            subscribed = [*self._read_groups(names[:MAX_GROUPS], partitions, known)]
+            subscribed = list(self._read_groups(names[:MAX_GROUPS], partitions, known))
         except KafkaException as error:
             reason = self._clients.reason(error)
             raise BrokerUnavailableError(f"Kafka at {self._clients.url.redacted}: {reason}.") from error
@@ -230,5 +230,6 @@ class _GroupReader(KafkaReader):
                 if error:
                     self._ends[position] = message.offset() or 0
                 else:
-                    seconds = message.timestamp()[1] / 1_000
+                    _, timestamp_ms = message.timestamp()
+                    seconds = timestamp_ms / 1_000
                     self._ages[position] = max(0.0, time.time() - seconds) if seconds > 0 else None

@@ -119,6 +119,7 @@ def _check_persistence(settings: ServerSettings) -> Iterator[Problem]:
     info = settings.info
     config = settings.config
     fix = f"{_describe_change(_SYNC_ALWAYS)} {_ACCEPT_LOSS}"
+
     if "aof_enabled" not in info:
         yield Problem("the server hides whether appendonly is on, so a crash may lose confirmed events", _ACCEPT_LOSS)
     elif info["aof_enabled"] != "1":
