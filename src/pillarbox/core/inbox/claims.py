@@ -320,7 +320,7 @@ class Claimant:
         key_hash = hold.key_hash
         event_ids = [event_id for (event_id,) in self._select_events(connection, key_hash, "event_id", PAGE_SIZE + 1)]
         recorded = find_applied(connection, self.consumer, event_ids)
-        parking.delete_events(connection, self.consumer, [*recorded])
+        parking.delete_events(connection, self.consumer, list(recorded))
 
         unfinished = [event_id for event_id in event_ids if event_id not in recorded]
         # After a crash, a claim has only one event. If that event is finished, the next one has not started.

@@ -604,11 +604,11 @@ def read_first_events(
                 LIMIT 1
             ) AS head
         """
-        return {row[0]: row[1:] for row in execute(connection, sql, [*hashes], consumer)}
+        return {row[0]: row[1:] for row in execute(connection, sql, list(hashes), consumer)}
 
     positions = read_positions(connection, consumer, hashes, "ASC")
     rows: dict[int, Sequence[Any]] = {}
-    for chunk in chunked([*positions.items()], _EVENTS_PER_INSERT):
+    for chunk in chunked(list(positions.items()), _EVENTS_PER_INSERT):
         matches = " OR ".join(f"(p.key_hash = {key:d} AND p.key_position = {position:d})" for key, position in chunk)
         sql = f"""
             SELECT p.key_hash, {columns}

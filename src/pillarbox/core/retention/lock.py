@@ -13,7 +13,7 @@ from sqlalchemy import Connection, Engine, exc
 from pillarbox.db.connections.pooler import transaction_setup_sql
 from pillarbox.db.dialects import AdvisoryLock, dialect_of
 from pillarbox.db.naming import naming_of
-from pillarbox.db.raw_sql import fetch
+from pillarbox.db.raw_sql import fetch, fetch_value
 from pillarbox.support.text.logs import get_logger
 
 log = get_logger("pillarbox.retention")
@@ -53,7 +53,7 @@ class _SessionLock:
     def try_acquire(self) -> bool:
         if self._connection is not None:
             try:
-                is_held = fetch(self._connection, self._queries.is_held)[0][0]
+                is_held = fetch_value(self._connection, self._queries.is_held)
                 if is_held:
                     return True
             except exc.DBAPIError as error:
@@ -71,7 +71,7 @@ class _SessionLock:
             # the transaction, the pooler closes the session, which releases the lock.
             connection.exec_driver_sql("BEGIN; SET LOCAL idle_in_transaction_session_timeout = 0")
 
-        is_acquired = bool(fetch(connection, self._queries.try_acquire)[0][0])
+        is_acquired = bool(fetch_value(connection, self._queries.try_acquire))
         if not is_acquired:
             self.release()
 

@@ -54,17 +54,20 @@ class ConsumerContext(ABC):
         self.unused_sources = frozenset(sources)  # Those that have not delivered a message.
         self.settings = settings  # Each run replaces them with the merged settings.
         self.failures = failures
+
         self.clock: Clock = SystemClock()
         self.handlers = HandlerRegistry(share_transactions=settings.batch is not None)
         self.sessions = HandlerSessions()  # Replaced by the application's own whenever the consumer connects.
         self.stats = ConsumerStats()
         self.broker = broker
         self.instruments = Instruments(name, broker.scheme)
+
         self.stop_flag = Flag()
         self.pause_flag = Flag()  # Set by the application's `Consumer.pause()`.
         self.operator_pause: Pause | None = None  # Set by `pillarbox pause`. Neither of the two clears the other.
         self.interval: float | None = None  # The seconds between scheduled runs, for the last heartbeat.
         self.budget = UNLIMITED  # Limited while the consumer runs next to an application's requests.
+
         self.gaps = InboxGapLog(name)
         self.hold_watch = HoldWatch()
         self.offered_sources: Collection[str] = ()  # While it is behind: the sources that idle processes also read.

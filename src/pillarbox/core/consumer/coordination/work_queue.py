@@ -308,7 +308,7 @@ class WorkQueue:
         """Return the queue's part of the state that health checks need."""
         with self._lock:
             now = self._monotonic()
-            jobs = [*self._scheduler]
+            jobs = list(self._scheduler)
             workflow = self._workflow
             problems = [write.problem for write in workflow.writes.values()]
             problems += [job.problem for job in jobs]

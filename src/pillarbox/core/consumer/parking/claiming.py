@@ -65,9 +65,11 @@ class HoldClaimer:
         self._capacity = queue.parked_capacity
         self._queue = queue
         self._outage = outage
+
         self._started_at = self._monotonic()
         self._reviewed_at = self._active_at = -inf
         context.hold_watch.wake = partial(self.search_after, 0.0)
+
         self._expired_claims = ExpiryWatch()
         self._awaited_handlers: list[str] = []  # the waiting types that this process handles or ignores
         self._skipped_until: dict[int, float] = {}  # the due holds that could not be claimed, such as locked ones
@@ -420,8 +422,8 @@ def _parse(parked: ParkedEvent, parser: MessageParser) -> NewEvent | None:
 
 
 def _replace(connection: Connection, claimant: Claimant, key_hash: int, events: dict[str, NewEvent]) -> None:
-    claimant.release(connection, [Release(key_hash, finished=[*events])])
-    park(connection, claimant.consumer, [*events.values()])
+    claimant.release(connection, [Release(key_hash, finished=list(events))])
+    park(connection, claimant.consumer, list(events.values()))
 
     sql = (
         "INSERT INTO pillarbox_inbox_repair"

@@ -174,7 +174,7 @@ class _Sampler:
             queues=runtime.queue_traits.copy(),
             competing=runtime.settings.competing,
             dropped_types=runtime.unknown_types.count_dropped(),
-            event_types=[*runtime.handlers],
+            event_types=list(runtime.handlers),
             ignored=runtime.handlers.ignored,
             all_atomic=runtime.handlers.all_atomic,
             any_atomic=runtime.handlers.any_atomic,
@@ -243,7 +243,7 @@ class _Sender:
             while not self._is_closed:
                 self.wakeup.clear()
                 now = time.monotonic()
-                entries = [*self.entries.copy()]
+                entries = list(self.entries.copy())
                 for entry in entries:
                     entry.sampler.sample(now)
 

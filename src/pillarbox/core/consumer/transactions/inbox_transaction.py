@@ -429,7 +429,7 @@ def _handle_handler_error(inbox: InboxConnection, error: Exception) -> Failed | 
 def _detect_partial_commit(
     inbox: InboxConnection, consumer: str, event_ids: set[str], failed: Failed
 ) -> Failed | PartlyCommitted | DatabaseFailure:
-    """Roll back, and check whether the records are still there.
+    """Roll back, and check whether the events' inbox records are still there, which means that they were committed.
 
     The next attempt would find them too, but the failure policy may drop the event or allow no further attempt.
     """

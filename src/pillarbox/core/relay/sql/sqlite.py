@@ -40,7 +40,7 @@ class SqliteStatements(Statements):
         self, spans: Sequence[Span], limit: int, owner: str, only_if: Condition = ALWAYS
     ) -> tuple[str, tuple[Any, ...]]:
         """Return the FROM clause and its parameters. ``spans`` must contain exactly one ID range."""
-        ((partition_no, after_id, last_id),) = spans
+        [(partition_no, after_id, last_id)] = spans
         return (
             "pillarbox_ready r LEFT JOIN pillarbox_event e ON e.id = r.id"
             " WHERE r.partition_no = ? AND r.id > ? AND r.id <= ?"

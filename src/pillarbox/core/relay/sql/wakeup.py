@@ -253,7 +253,7 @@ class ServerSideIdCheck:
     def wait(self, slowdown: float) -> bool:
         interval = min(_server_interval(time.monotonic() - self._found_at) * slowdown, _MAX_INTERVAL)
         self._cursor.execute(self._naming(_wait_sql(self._max_id, interval)))
-        ((_, new_id),) = self._cursor.fetchall()
+        [(_, new_id)] = self._cursor.fetchall()
 
         if new_id is not None:
             self._max_id = new_id
