@@ -108,7 +108,7 @@ def _find_versions(name: str, declared: list[_EventSchema], routes: Routes) -> l
                 fix="Use the class that the application publishes as the key of its route.",
             )
 
-    return [*by_version.values()] or [_EventSchema(name)]
+    return list(by_version.values()) or [_EventSchema(name)]
 
 
 def _describe_destination(destination: Destination, event_type: str, scheme: str) -> tuple[str, dict[str, Any]]:
@@ -254,4 +254,4 @@ def _describe_headers(event: _EventSchema, message_format: _Format) -> Schema:
 
 
 def _describe_object(required: dict[str, Any], optional: dict[str, Any] | None = None) -> Schema:
-    return {"type": "object", "properties": required | (optional or {}), "required": [*required]}
+    return {"type": "object", "properties": required | (optional or {}), "required": list(required)}

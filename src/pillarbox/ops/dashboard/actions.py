@@ -163,10 +163,10 @@ def _preview_failures(sources: Sources, query: Fields) -> Preview:
     if isinstance(snapshot, ConsumerSnapshot):
         ids: Any = snapshot.event_ids
     else:
-        ids = [[*snapshot.row_ids], [*snapshot.destination_nos]]
+        ids = [list(snapshot.row_ids), list(snapshot.destination_nos)]
 
     subject = " → ".join(filter(None, (query["id"] or query["type"], query["to"], consumer)))
-    data = [query["inbox"], consumer, ids, [*snapshot.was_dead], snapshot.last_failed_at]
+    data = [query["inbox"], consumer, ids, list(snapshot.was_dead), snapshot.last_failed_at]
     context = {"failures": preview, "status": sources.status().result()}
     event_id = selection[0] if isinstance(selection, list) else None
     return Preview(subject, len(snapshot), data, context, event_id=event_id)

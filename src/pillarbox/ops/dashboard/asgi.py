@@ -86,7 +86,7 @@ class Dashboard:
         outboxes = outbox if isinstance(outbox, Mapping) else {DEFAULT_OUTBOX: outbox}
         if not outboxes or not all(re.fullmatch(OUTBOX_NAME_PATTERN, str(name)) for name in outboxes):
             fix = "Give each outbox a name of at most 20 lowercase letters, digits, hyphens and underscores."
-            raise ConfigError(f"The outbox names {[*outboxes]} are not valid.", fix=fix)
+            raise ConfigError(f"The outbox names {list(outboxes)} are not valid.", fix=fix)
 
         configs = {name: _load_config(outboxes[name], broker, table_prefix) for name in outboxes}
         self._adapter = AsgiAdapter(build_site(configs, options or DashboardOptions(), secret))

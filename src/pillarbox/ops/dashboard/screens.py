@@ -127,8 +127,8 @@ def consumers(sources: Sources, query: Fields) -> Context:
         "status": status,
         "inboxes": inboxes,
         "consumers": rows,
-        "checked": [*coverage.list_checked(facts)] if facts else [],
-        "not_checked": [*coverage.list_not_checked(facts)] if facts else [],
+        "checked": list(coverage.list_checked(facts)) if facts else [],
+        "not_checked": list(coverage.list_not_checked(facts)) if facts else [],
     }
 
 

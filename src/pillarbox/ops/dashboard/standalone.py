@@ -115,7 +115,8 @@ def serving(
         if isinstance(site, Site):
             site.sources.status()  # raises configuration errors now instead of on the first request
 
-        bound = ListenAddress(address.host, listener.getsockname()[1])
+        bound_port = listener.getsockname()[1]
+        bound = ListenAddress(address.host, bound_port)
         app = TokenLogin(site, user, lambda path: announce(f"http://{bound}{path}"), session_seconds)
         with running(app, listener):
             yield

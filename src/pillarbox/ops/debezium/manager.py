@@ -58,7 +58,7 @@ def locate_table(connection: Connection) -> CapturedTable:
     if kind is None:
         raise InvalidUrlError(f"Debezium cannot read {server}.", fix="Run `pillarbox relay` instead.")
 
-    ((database, schema),) = fetch(connection, kind.location_query)
+    [(database, schema)] = fetch(connection, kind.location_query)
     prefix = f"{connection.dialect.identifier_preparer.quote_identifier(schema)}.{naming.qualifier}"
     snapshot = add_prefix(f"SELECT e.* FROM pillarbox_event e WHERE {IS_UNCONFIRMED} ORDER BY e.id", prefix)
     return CapturedTable(

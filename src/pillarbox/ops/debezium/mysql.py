@@ -16,7 +16,7 @@ from pillarbox.db.connections.tls import MYSQL_MODES, Tls
 from pillarbox.db.dialects import is_mariadb
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.inspection import is_multi_primary
-from pillarbox.db.raw_sql import fetch
+from pillarbox.db.raw_sql import fetch, fetch_value
 from pillarbox.errors import LogMisconfiguredError
 from pillarbox.ops.debezium.databases import (
     UNKNOWN_TLS_OPTIONS,
@@ -163,7 +163,7 @@ def _explain_missing_privileges(connection: Connection) -> Iterator[None]:
         if classify_error(error) is not ErrorKind.ACCESS_DENIED:
             raise
 
-        user, _, host = fetch(connection, "SELECT CURRENT_USER()")[0][0].rpartition("@")
+        user, _, host = fetch_value(connection, "SELECT CURRENT_USER()").rpartition("@")
         grant = f"GRANT REPLICATION SLAVE, REPLICATION CLIENT, RELOAD ON *.* TO '{user}'@'{host}';"
         raise LogMisconfiguredError.from_problems({f"{user} may not read the binary log": grant}) from error
 
@@ -171,7 +171,7 @@ def _explain_missing_privileges(connection: Connection) -> Iterator[None]:
 def _check_database_is_logged(connection: Connection) -> None:
     """Raise LogMisconfiguredError if ``binlog-do-db`` or ``binlog-ignore-db`` excludes the outbox's database."""
     _, _, included, ignored = _read_binlog_status(connection)
-    ((database, ignores_case),) = fetch(connection, "SELECT DATABASE(), @@lower_case_table_names")
+    [(database, ignores_case)] = fetch(connection, "SELECT DATABASE(), @@lower_case_table_names")
 
     def lists_database(names: str) -> bool:
         if ignores_case:

@@ -11,7 +11,7 @@ from sqlalchemy import URL, Connection
 from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.db.connections.tls import Tls
 from pillarbox.db.inspection import can_be_synchronous
-from pillarbox.db.raw_sql import fetch
+from pillarbox.db.raw_sql import fetch, fetch_value
 from pillarbox.errors import LogMisconfiguredError, MigrationLockedError
 from pillarbox.ops.debezium.databases import (
     UNKNOWN_TLS_OPTIONS,
@@ -112,7 +112,7 @@ class Postgres(DatabaseKind):
                 return ConnectorLog()
             return ConnectorLog(lost=f"The slot {name} was dropped, or lost in a failover.")
 
-        ((is_active, wal_status, behind, is_in_publication),) = rows
+        [(is_active, wal_status, behind, is_in_publication)] = rows
         if wal_status == "lost":
             return ConnectorLog(lost=f"The server has invalidated the slot {name} (max_slot_wal_keep_size).")
 
@@ -120,7 +120,7 @@ class Postgres(DatabaseKind):
         return ConnectorLog(lost=lost, unread_bytes=int(behind or 0), is_slot_active=is_active)
 
     def counts_as_standby(self, connection: Connection) -> bool:
-        standby_names = fetch(connection, "SHOW synchronous_standby_names")[0][0]
+        standby_names = fetch_value(connection, "SHOW synchronous_standby_names")
         return can_be_synchronous(standby_names, "Debezium Streaming")
 
     def check_server(self, connection: Connection) -> None:
@@ -131,13 +131,13 @@ class Postgres(DatabaseKind):
             )
 
         driver: Any = connection.connection.driver_connection
-        if hasattr(driver, "info") and fetch(connection, "SELECT pg_backend_pid()")[0][0] != driver.info.backend_pid:
+        if hasattr(driver, "info") and fetch_value(connection, "SELECT pg_backend_pid()") != driver.info.backend_pid:
             raise LogMisconfiguredError(
                 "The URL points to a connection pooler such as PgBouncer, and the log cannot be read through a pooler.",
                 fix="Give `pillarbox debezium` the server's own address. Applications can keep using the pooler.",
             )
 
-        ((level, user, can_replicate),) = fetch(connection, _WAL_LEVEL_AND_USER)
+        [(level, user, can_replicate)] = fetch(connection, _WAL_LEVEL_AND_USER)
         problems = {}
         if not can_replicate:
             problems[f"{user} has no REPLICATION privilege"] = f"ALTER ROLE {user} REPLICATION;"
@@ -156,7 +156,7 @@ class Postgres(DatabaseKind):
         The server's flush position cannot be used, because a commit can be visible before it is flushed. The message is
         transactional, so that the server flushes it soon.
         """
-        ((lsn,),) = fetch(connection, "SELECT CAST(pg_logical_emit_message(true, 'pillarbox', '') AS text)")
+        lsn = fetch_value(connection, "SELECT CAST(pg_logical_emit_message(true, 'pillarbox', '') AS text)")
         high, low = lsn.split("/")
         return int(high, 16) << 32 | int(low, 16)
 

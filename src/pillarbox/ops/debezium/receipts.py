@@ -87,7 +87,7 @@ def sample_overdue_events(connection: Connection, seconds: float) -> list[Unconf
     """Return up to one page of the newest unconfirmed events that were written more than ``seconds`` ago."""
     is_overdue = f"{clock.age(connection, 'recorded_at')} > {seconds:f}"
     page = f"SELECT id FROM pillarbox_event WHERE {is_overdue} ORDER BY id DESC LIMIT {_PAGE_SIZE}"
-    ((first, last),) = fetch(connection, f"SELECT MIN(id), MAX(id) FROM ({page}) p")
+    [(first, last)] = fetch(connection, f"SELECT MIN(id), MAX(id) FROM ({page}) p")
     if last is None:
         return []
 

@@ -257,7 +257,7 @@ def find_holds(connection: Connection, consumer: str, limit: int) -> tuple[list[
     conditions = HOLD_CONSUMER.in_([consumer]), can_block
     oldest = select(_hold.key_hash).where(*conditions).order_by(_hold.since, _hold.key_hash).limit(limit)
 
-    hashes = [*connection.scalars(oldest)]
+    hashes = list(connection.scalars(oldest))
     total = connection.scalar(select(func.count()).where(*conditions)) or 0
     return hashes, total
 
@@ -290,7 +290,7 @@ def read_holds(connection: Connection, consumer: str, hashes: Sequence[int]) -> 
 def count_held(connection: Connection, consumer: str, hashes: Sequence[int]) -> list[int]:
     """Return the number of events that wait behind the first one, for each of these holds that has any."""
     held = []
-    for page in chunked(sorted({*hashes}), PAGE_SIZE):
+    for page in chunked(sorted(set(hashes)), PAGE_SIZE):
         sizes = _count_events(connection, consumer, page)
         held += [size - 1 for size in sizes.values() if size > 1]
     return held

@@ -42,13 +42,13 @@ def read_consumer_states(connection: Connection, event_ids: Sequence[str]) -> li
                 event_id=event_id, consumer=consumer, code=code, sources=sources, error=error
             )
 
-    return [*states.values()]
+    return list(states.values())
 
 
 def _read_rows(connection: Connection, event_ids: Sequence[str]) -> Iterator[Sequence[Any]]:
     """Read the three tables in one statement, so that an event that is being discarded cannot appear as handled."""
     consumers = list_consumers_with_records(connection)
-    for ids in chunked(sorted({*event_ids}), _IDS_PER_STATEMENT):
+    for ids in chunked(sorted(set(event_ids)), _IDS_PER_STATEMENT):
         query = union_all(
             select_failed_states(ids), _select_discarded(ids), _select_handled(connection, ids, consumers)
         )

@@ -85,11 +85,11 @@ def read_page(
     if consumer is None:
         rows = iter_failed_rows(connection, criteria, include_deleted=True)
         skipped = sum(1 for _ in islice(rows, offset))
-        return _add_relay_holds(connection, [*islice(rows, limit)]), skipped
+        return _add_relay_holds(connection, list(islice(rows, limit))), skipped
 
     parked_rows = consumer_failures.iter_failed_rows(connection, consumer, criteria)
     skipped = sum(1 for _ in islice(parked_rows, offset))
-    return _add_consumer_holds(connection, consumer, [*islice(parked_rows, limit)]), skipped
+    return _add_consumer_holds(connection, consumer, list(islice(parked_rows, limit))), skipped
 
 
 def _add_relay_holds(connection: Connection, rows: Sequence[FailureRow]) -> list[FailureSummary]:
@@ -132,7 +132,7 @@ def search_consumers(
         return ConsumerMatches(criteria, [])
 
     rows = consumer_failures.search(connection, criteria, limit + 1, consumer)
-    return ConsumerMatches(criteria, [*map(from_parked_row, rows[:limit])], complete=len(rows) <= limit)
+    return ConsumerMatches(criteria, list(map(from_parked_row, rows[:limit])), complete=len(rows) <= limit)
 
 
 def read_details(connection: Connection, event_id: str, *, consumer: str | None = None) -> FailureDetails | None:

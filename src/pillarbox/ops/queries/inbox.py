@@ -75,14 +75,14 @@ def list_consumers(connection: Connection, *, optional: bool) -> list[str] | Non
 def list_consumers_with_records(connection: Connection) -> list[str]:
     """Return the names in `pillarbox_inbox_event`. One query reads one entry of the primary key for each name."""
     if dialect_of(connection) is MYSQL:  # It uses a loose index scan, which the other databases do not have.
-        return [*connection.scalars(select(_record.consumer).distinct())]
+        return list(connection.scalars(select(_record.consumer).distinct()))
 
     sql = (
         "WITH RECURSIVE found (name) AS (SELECT MIN(consumer) FROM pillarbox_inbox_event UNION ALL"
         " SELECT (SELECT MIN(consumer) FROM pillarbox_inbox_event WHERE consumer > name) FROM found"
         " WHERE name IS NOT NULL) SELECT name FROM found WHERE name IS NOT NULL"
     )
-    return [*connection.exec_driver_sql(sql).scalars()]
+    return list(connection.exec_driver_sql(sql).scalars())
 
 
 def read_applied_times(connection: Connection, event_id: str, consumers: Sequence[str]) -> dict[str, datetime]:
@@ -162,7 +162,8 @@ def read_latest_applied(connection: Connection, consumer: str, now: datetime) ->
         return None
 
     applied_at = aware(row.applied_at)
-    created_ms = int(timestamp[1] + timestamp[2], 16)
+    high_digits, low_digits = timestamp.groups()
+    created_ms = int(high_digits + low_digits, 16)
     return applied_at, applied_at.timestamp() - created_ms / 1000
 
 

@@ -60,7 +60,7 @@ def read_pauses(connection: Connection) -> list[Pause]:
     """Return the open pauses. The list is empty if the database has no inbox."""
     if not has_table(connection, inbox_audit.name):
         return []
-    return [*pauses.read_open(connection).values()]
+    return list(pauses.read_open(connection).values())
 
 
 def group_pauses(
@@ -73,7 +73,9 @@ def group_pauses(
             by_consumer[pause.consumer][database] = pause
 
     processes = [beat for beat in heartbeats if not beat.report.stopped and beat.age < MAX_SILENT_SECONDS]
-    return {
-        name: PausedConsumer(by_consumer[name], [beat for beat in processes if beat.consumer == name])
-        for name in sorted(by_consumer)
-    }
+    paused = {}
+    for name in sorted(by_consumer):
+        own_processes = [beat for beat in processes if beat.consumer == name]
+        paused[name] = PausedConsumer(by_consumer[name], own_processes)
+
+    return paused

@@ -155,7 +155,7 @@ class ConsumerSnapshot:
         found = {row.event_id: (row.state == "DEAD", row.error_at) for row in rows}
         last_failed_at = max((at for _, at in found.values() if at), default=None)
         was_dead = [int(is_dead) for is_dead, _ in found.values()]
-        return cls(consumer, event_ids=[*found], was_dead=was_dead, last_failed_at=last_failed_at)
+        return cls(consumer, event_ids=list(found), was_dead=was_dead, last_failed_at=last_failed_at)
 
     def __len__(self) -> int:
         return len(self.event_ids)

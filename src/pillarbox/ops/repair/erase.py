@@ -168,7 +168,7 @@ class Erasure:
             for batch in chunked(parked_ids, _BATCH_SIZE):
                 count += len(transactions.write(partial(erase, consumer=consumer, event_ids=batch)))
 
-        erased_ids = {*event_ids}.union(*ids_by_consumer.values())
+        erased_ids = set(event_ids).union(*ids_by_consumer.values())
         for batch in chunked(sorted(erased_ids), _BATCH_SIZE):
             transactions.write(partial(_erase_action_texts, event_ids=batch))
 

@@ -149,7 +149,7 @@ def make_plan(
     """
     plan = Plan(action)
     if not isinstance(selection, FailureFilter):
-        selection = _classify_ids(failures, plan, [*dict.fromkeys(selection)])
+        selection = _classify_ids(failures, plan, list(dict.fromkeys(selection)))
     if only is not None:
         plan.orphans = []
         plan.waiting = []

@@ -144,7 +144,7 @@ def _count(recipient: Recipient, reader: _Reader, deliveries: Sequence[DeliveryS
 
     recipient.unrecorded = None
     with record_failure(f"the inbox of {recipient.name}", gaps):
-        find = partial(inbox.find_received, consumer=recipient.name, event_ids=[*types_by_id])
+        find = partial(inbox.find_received, consumer=recipient.name, event_ids=list(types_by_id))
         received: set[str] = set()
         for database in reader.inboxes:
             received.update(database.transactions.read(find))

@@ -105,7 +105,7 @@ def requeue(
 
 def _read_requeueable_deliveries(connection: Connection, discrepancies: Sequence[Discrepancy]) -> list[DeliveryState]:
     receipts = {(listed.event_id, listed.destination_no, listed.sent_at) for listed in discrepancies}
-    rows = events.get_by_event_ids(connection, [*{listed.event_id for listed in discrepancies}])
+    rows = events.get_by_event_ids(connection, list({listed.event_id for listed in discrepancies}))
     not_erased = sorted(row for row in rows if not row.is_erased)
 
     requeueable = []

@@ -41,7 +41,7 @@ def assign_inboxes(outboxes: Mapping[str, Config], inboxes: Sequence[Database]) 
 
     separate = {locate_database(inbox): inbox for inbox in inboxes if locate_database(inbox) not in seen}
     first = next(iter(assigned))
-    return assigned | {first: assigned[first]._replace(inboxes=[*separate.values()])}
+    return assigned | {first: assigned[first]._replace(inboxes=list(separate.values()))}
 
 
 @contextmanager

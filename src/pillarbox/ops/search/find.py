@@ -269,8 +269,11 @@ def merge_by_time(
         has_first_key = first_key is not None and delivery.event.key == first_key
         return has_first_key, delivery.event.recorded_at
 
-    lists = [[(name, delivery) for delivery in deliveries] for name, deliveries in by_outbox.items()]
-    return list(heapq.merge(*lists, key=rank, reverse=True))
+    rows_per_outbox = []
+    for name, deliveries in by_outbox.items():
+        rows_per_outbox.append([(name, delivery) for delivery in deliveries])
+
+    return list(heapq.merge(*rows_per_outbox, key=rank, reverse=True))
 
 
 def _check_storable(criteria: EventFilter) -> None:

@@ -81,7 +81,7 @@ def list_not_checked(facts: Facts) -> Iterator[str]:
 
 
 def _join(names: Iterable[str]) -> str:
-    unique = [*dict.fromkeys(names)]
+    unique = list(dict.fromkeys(names))
     if len(unique) > 10:
         return ", ".join(unique[:10]) + ", …"
     return ", ".join(unique)

@@ -139,7 +139,7 @@ def _find_on_mysql(connection: Connection, lock_waits: Sequence[str]) -> list[Bl
     # The sessions that wait for a table lock. If no blocker is found, one of them is reported, without a session ID.
     table_waiters = {}
     for session_id, _, seconds, sql, state, same_database in sessions:
-        uses_outbox = same_database and "pillarbox_" in (sql or "").replace("pillarbox_inbox_", "")
+        uses_outbox = same_database and _names_outbox_table(sql or "")
         if uses_outbox and state and state.startswith("Waiting") and state.endswith(" lock"):
             table_waiters[session_id] = BlockingSession(
                 session=None,
@@ -150,7 +150,8 @@ def _find_on_mysql(connection: Connection, lock_waits: Sequence[str]) -> list[Bl
             )
 
     waits = [row for query in lock_waits for row in _fetch_if_available(connection, query)]
-    blocker_ids = {blocker for blocker, _ in waits} - {waiter for _, waiter in waits} - table_waiters.keys()
+    waiter_ids = {waiter for _, waiter in waits} | table_waiters.keys()
+    blocker_ids = {blocker for blocker, _ in waits if blocker not in waiter_ids}
     last_statements = dict(_fetch_if_available(connection, _MYSQL_LAST_STATEMENTS)) if blocker_ids else {}
 
     blockers = []
@@ -167,8 +168,17 @@ def _find_on_mysql(connection: Connection, lock_waits: Sequence[str]) -> list[Bl
                 )
             )
 
-    # If the server does not reveal the blocking session, describe a waiting one instead.
-    return blockers or [*table_waiters.values()][:1]
+    if not blockers and table_waiters:
+        # The server does not reveal the blocking session, so describe a waiting one instead.
+        first_waiter = next(iter(table_waiters.values()))
+        return [first_waiter]
+
+    return blockers
+
+
+def _names_outbox_table(sql: str) -> bool:
+    """Return True if the statement names a Pillarbox table that does not belong to the inbox."""
+    return "pillarbox_" in sql.replace("pillarbox_inbox_", "")
 
 
 def _flatten(sql: str) -> str:

@@ -85,12 +85,13 @@ def _compare(
 ) -> list[MissedEvents] | None:
     """Return the missed events by destination, or None if the sample proves nothing about this consumer."""
     names = consumer.subscription.destinations if consumer.subscription else ()
-    types = set.intersection(*({*beat.report.event_types} for beat in consumer.running))
-    events = [
-        event
-        for event in sample
-        if event.event_type in types and any(destination.name in names for destination in event.destinations)
-    ]
+    types = set.intersection(*(set(beat.report.event_types) for beat in consumer.running))
+
+    events = []
+    for event in sample:
+        if event.event_type in types and any(destination.name in names for destination in event.destinations):
+            events.append(event)
+
     if not events:
         return None
 
@@ -126,7 +127,7 @@ def _compare(
     if 0 < missed_count <= sum(beat.report.buffered for beat in consumer.running):
         return None
 
-    return [*missed.values()]
+    return list(missed.values())
 
 
 def find_gaps(

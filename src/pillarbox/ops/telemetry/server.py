@@ -140,7 +140,9 @@ def serve(address: ListenAddress, routes: Routes) -> Iterator[ListenAddress]:
 
     thread = create_thread(target=server.serve_forever, args=(0.5,), name="pillarbox-http", daemon=True)
     thread.start()
-    bound = ListenAddress(address.host, server.server_address[1])
+
+    bound_port = server.server_address[1]
+    bound = ListenAddress(address.host, bound_port)
     log.info("health, readiness and metrics on http://%s/health, /ready, /metrics", bound)
     try:
         yield bound

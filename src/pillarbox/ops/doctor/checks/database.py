@@ -176,10 +176,10 @@ def sequence_cache(context: CheckContext) -> Iterator[Evidence]:
 
     if outbox.dialect == "postgresql" and not outbox.is_inbox_only:
         yield _check_event_sequence_cache(outbox)
-        yield from _check_sequence_positions(outbox, [*outbox_metadata.tables])
+        yield from _check_sequence_positions(outbox, list(outbox_metadata.tables))
 
     if inbox.dialect == "postgresql":
-        yield from _check_sequence_positions(inbox, [*inbox_metadata.tables])
+        yield from _check_sequence_positions(inbox, list(inbox_metadata.tables))
 
 
 def _check_sequence_positions(database: CheckedDatabase, table_names: list[str]) -> Iterator[Evidence]:

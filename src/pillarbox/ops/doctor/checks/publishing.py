@@ -74,6 +74,7 @@ def indexes(context: CheckContext) -> Iterator[Evidence]:
     ready_table = outbox.table_name("pillarbox_ready")
     expected_key = ", ".join(outbox_ready.primary_key.columns.keys())
     actual_key = ", ".join(outbox.query_tables(tables.primary_key, "pillarbox_ready"))
+
     if actual_key == expected_key:
         plan = outbox.query_tables(tables.explain_relay_query)
         text = f"EXPLAIN: {plan.step}"

@@ -39,7 +39,8 @@ def sqs_queues(context: CheckContext) -> Iterator[Evidence]:
             fix = "aws sns subscribe --topic-arn TOPIC_ARN --protocol sqs --notification-endpoint QUEUE_ARN"
             yield failed(f"no existing queue is subscribed to {name}", fix)
 
-    queues = {queue.name: queue for route in routes.values() if route for queue in route.queues}
+    existing_routes = [route for route in routes.values() if route]
+    queues = {queue.name: queue for route in existing_routes for queue in route.queues}
     for queue in queues.values():
         yield from _check_settings(queue, context.options.inbox_retention)
 

@@ -88,7 +88,7 @@ def _guess_table(aggregate_type: str, tables: list[str]) -> str | None:
 def _compare_aggregate_type(
     connection: Connection, aggregate_type: str, table: str | None, event_ages: Mapping[str, int]
 ) -> AggregateComparison:
-    row_ages = _read_row_ages(connection, table, [*event_ages]) if table else None
+    row_ages = _read_row_ages(connection, table, list(event_ages)) if table else None
     if row_ages is None:
         return AggregateComparison(aggregate_type, None)
 
@@ -146,7 +146,7 @@ def compare_inbox_with_rows(connection: Connection, consumer: str) -> InboxCompa
         "SELECT age(xmin) FROM pillarbox_inbox_event WHERE consumer = :name"
         f" ORDER BY event_id DESC LIMIT {_MAX_INBOX_RECORDS}"
     )
-    record_ages = [*connection.scalars(text(sql), {"name": consumer})]
+    record_ages = list(connection.scalars(text(sql), {"name": consumer}))
 
     tables = connection.execute(text(_BUSINESS_TABLES)).all()
     readable = [name for name, allowed in tables[:_MAX_TABLES] if allowed]
@@ -279,6 +279,7 @@ def _group_into_transactions(entries: Iterable[_BinlogEntry]) -> Iterator[Binlog
     start: BinlogPosition | None = None
     table_by_id: dict[str, str] = {}
     inserted: set[str] = set()
+
     for position, event_type, info in entries:
         if event_type in ("Query", "Gtid") and info.startswith("BEGIN"):
             start = position

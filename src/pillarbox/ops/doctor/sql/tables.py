@@ -111,7 +111,7 @@ def unlogged_tables(connection: Connection, tables: Collection[str]) -> list[str
     """Return the names in `tables` that are UNLOGGED tables. PostgreSQL only."""
     sql = "SELECT relname FROM pg_class WHERE relpersistence = 'u' AND pg_table_is_visible(oid)"
     names = [naming_of(connection).name(table) for table in tables]
-    return [*connection.scalars(text(f"{sql} AND relname = ANY(:names)"), {"names": names})]
+    return list(connection.scalars(text(f"{sql} AND relname = ANY(:names)"), {"names": names}))
 
 
 def autovacuum_status(connection: Connection) -> tuple[bool, int]:

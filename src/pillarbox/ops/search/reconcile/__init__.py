@@ -234,7 +234,7 @@ def _classify_unknown(
             if not unknown:
                 break
 
-            for event in outbox.transactions.read(partial(events.get_by_event_ids, event_ids=[*unknown])):
+            for event in outbox.transactions.read(partial(events.get_by_event_ids, event_ids=list(unknown))):
                 unknown.pop(event.event_id, None)
 
         for observations in unknown.values():

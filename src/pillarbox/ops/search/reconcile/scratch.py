@@ -123,7 +123,7 @@ class ScratchStore:
         sql = (
             "SELECT DISTINCT name, event_type, routing_key FROM observation WHERE system = 'outbox' AND state = 'SENT'"
         )
-        return {*map(Route._make, self._database.execute(sql))}
+        return set(map(Route._make, self._database.execute(sql)))
 
     def matching_routes(self, system: str) -> list[RouteMatch]:
         """Summarize the outbox's events that were also observed in `system`."""
@@ -141,7 +141,7 @@ class ScratchStore:
         """Yield all observations of one event at a time, in the order of the event IDs."""
         self._create_index()
         for _, rows in groupby(self._database.execute("SELECT * FROM observation ORDER BY event_id"), itemgetter(0)):
-            yield [*map(Observation._make, rows)]
+            yield list(map(Observation._make, rows))
 
     def _create_index(self) -> None:
         self._database.execute("CREATE INDEX IF NOT EXISTS by_event ON observation (event_id)")

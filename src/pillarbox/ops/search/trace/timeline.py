@@ -196,6 +196,7 @@ def _unpublished_verdict(delivery: DeliveryState) -> Verdict:
     destination = delivery.destination.name
     event_id = delivery.event.event_id
     error = delivery.error
+
     match delivery.state:
         case "ORPHAN":
             summary = gettext("Not queued for {to} and has no receipt, so no relay will publish it.", to=destination)

@@ -71,7 +71,7 @@ def check_read_errors(facts: Facts) -> Iterator[Finding]:
     if not facts.read_errors:
         return
 
-    errors = [*dict.fromkeys(f"[{error.code}] {error.message}" for error in facts.read_errors.values())]
+    errors = list(dict.fromkeys(f"[{error.code}] {error.message}" for error in facts.read_errors.values()))
     advice = gettext("There may be problems that are not shown here.")
     command = "pillarbox doctor"
     if any(isinstance(error, TablesMissingError | SchemaMismatchError) for error in facts.read_errors.values()):

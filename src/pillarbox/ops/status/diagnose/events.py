@@ -26,7 +26,7 @@ def check_destinations(facts: Facts) -> Iterator[Finding]:
             outages[hold.destination] = (hold.cause, hold.reason, hold.since)
 
     known = {*facts.known_destinations, *(consumer.source for consumer in facts.consumers)}
-    for name, (stored_cause, error, since) in [*outages.items()][:MAX_FINDINGS_PER_CAUSE]:
+    for name, (stored_cause, error, since) in list(outages.items())[:MAX_FINDINGS_PER_CAUSE]:
         cause = stored_cause or "destination-rejects"
         title, fix = _describe_outage(name, cause)
         backlog = backlogs.get(name)
@@ -56,7 +56,7 @@ def check_destinations(facts: Facts) -> Iterator[Finding]:
         evidence = [error]
         if cause == "unroutable":  # Each routing key has its own error. The runbook is that of a missing destination.
             unroutable = (group for group in facts.failures if (group.destination, group.cause) == (name, cause))
-            evidence = [*dict.fromkeys([error, *(group.error for group in unroutable)])][:MAX_FINDINGS_PER_CAUSE]
+            evidence = list(dict.fromkeys([error, *(group.error for group in unroutable)]))[:MAX_FINDINGS_PER_CAUSE]
             cause = "destination-missing"
 
         yield Finding(
@@ -89,8 +89,8 @@ def find_intended(name: str, known: Collection[str]) -> str | None:
     if name in known:  # The destination has worked before, or a consumer reads it.
         return None
 
-    digits = [*filter(str.isdigit, name)]
-    candidates = [other for other in known if [*filter(str.isdigit, other)] == digits]
+    digits = list(filter(str.isdigit, name))
+    candidates = [other for other in known if list(filter(str.isdigit, other)) == digits]
     if not candidates:
         return None
 

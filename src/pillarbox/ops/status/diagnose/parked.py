@@ -38,7 +38,8 @@ def check_parked_events(facts: Facts) -> Iterator[Finding]:
 
 
 def _check_limits(parked: ParkedFacts, facts: Facts) -> Iterator[Finding]:
-    beats = [beat for consumer in facts.consumers if consumer.name == parked.consumer for beat in consumer.heartbeats]
+    consumers = [consumer for consumer in facts.consumers if consumer.name == parked.consumer]
+    beats = [beat for consumer in consumers for beat in consumer.heartbeats]
     if not beats:
         return
 
@@ -85,7 +86,7 @@ def _report_failing(parked: ParkedFacts, facts: Facts) -> Finding:
         title=gettext("Consumer {name!r} fails every event", name=parked.consumer),
         advice=_choose_advice(parked, advice),
         commands=_list_commands(parked, facts),
-        evidence=[*dict.fromkeys(errors)],
+        evidence=list(dict.fromkeys(errors)),
         since=facts.now - timedelta(seconds=min(oldest, parked.since_success or oldest)),
         events=parked.count(),
         subject=parked.consumer,
