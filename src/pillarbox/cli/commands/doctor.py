@@ -115,7 +115,7 @@ def doctor(
 
 
 def _to_result(report: Report, show_all: bool) -> Result:
-    data = asdict(report) | {"errors": [*map(error_to_json, report.errors)]}
+    data = asdict(report) | {"errors": list(map(error_to_json, report.errors))}
     return Result(data, lambda: [line.plain for line in _render_report(report, show_all)], _exit_code(report))
 
 
@@ -163,7 +163,11 @@ def _render_report(report: Report, show_all: bool) -> Iterator[Text]:
                     yield Text()
 
     for text, error in errors.items():
-        affected = [result.name for result in report.results if any(item.text == text for item in result.evidence)]
+        affected = []
+        for result in report.results:
+            if any(item.text == text for item in result.evidence):
+                affected.append(result.name)
+
         yield from _labeled_prose("ERROR", text, "bold red")
         yield from _labeled_prose("not checked", ", ".join(affected))
         yield from _labeled_prose("fix", adapt_commands(error.fix))

@@ -162,7 +162,7 @@ def _read_paused(inboxes: Sequence[InboxAccess], name: str) -> PausedConsumer | 
         for beat in database.transactions.read(partial(heartbeats.read, database=database.name, consumer=name)):
             beats[beat.instance] = beat
 
-    return group_pauses(by_database, [*beats.values()]).get(name)
+    return group_pauses(by_database, list(beats.values())).get(name)
 
 
 def _expects_confirmation(paused: PausedConsumer) -> bool:
