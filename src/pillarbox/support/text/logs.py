@@ -68,9 +68,11 @@ def sanitize(record: logging.LogRecord) -> bool:
         record.msg = safe
         record.args = ()
 
-    if record.exc_info and record.exc_info[1] is not None:
-        # logging.Formatter prefers exc_text to exc_info.
-        record.exc_text = safe_traceback(record.exc_info[1], record.exc_info[2])
+    if record.exc_info:
+        _, error, error_traceback = record.exc_info
+        if error is not None:
+            # logging.Formatter prefers exc_text to exc_info.
+            record.exc_text = safe_traceback(error, error_traceback)
 
     return True
 
