@@ -6,7 +6,7 @@ once. From then on, consecutive delivery numbers prove that no message went to a
 
 A delivery does not say when it was sent. After a freeze, the socket can contain deliveries that another process has
 since received and acknowledged, and counting those would hide missing messages. So the order is restored only once for
-each connection. A later gap in the delivery numbers ends the connection, and so does a freeze during the restoration.
+each connection. A later gap in the delivery numbers ends the connection, and so does a freeze.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from pillarbox.brokers.consuming import IncomingMessage
@@ -23,6 +24,7 @@ from pillarbox.errors import BrokerUnavailableError
 
 _CHECK_SECONDS: Final = 0.05
 _PULLS_PER_ACK_WAIT: Final = 10
+_PAUSE_CHECKS_PER_ACK_WAIT: Final = 10
 _MAX_ACK_WAITS: Final = 3
 _MIN_REDELIVERY_BATCH: Final = 100
 _MAX_PAUSE_FRACTION: Final = 2 / 3  # of ack_wait; the rest can pass before a delivery is reported as in progress
@@ -48,12 +50,15 @@ class Resequencer:
         self._waiting: list[IncomingMessage] = []
         self._last_number = 0
         self._expirations = 0
+        self._checked_at = 0.0
+        self._max_pause = _MAX_PAUSE_FRACTION * durable.ack_wait
         self._has_gap = asyncio.Event()
 
     def add(self, incoming: IncomingMessage, number: int) -> None:
         """Accept a message and its delivery number, which JetStream calls the consumer sequence."""
         is_next = number == self._last_number + 1 and self._expirations == self._unacked.expirations
-        if self.pull_limit is None and is_next:
+        may_have_expired = time.monotonic() - self._checked_at > self._max_pause
+        if self.pull_limit is None and is_next and not may_have_expired:
             self._last_number = number
             self._deliver(incoming)
             return
@@ -68,7 +73,7 @@ class Resequencer:
             self._unacked.release(self._waiting.pop().position)
 
     async def run(self, api: JetStreamApi, wake_puller: Callable[[], None], on_complete: Callable[[], object]) -> None:
-        """Restore the order once, and then wait for a gap.
+        """Restore the order once, and then wait for a gap or a freeze.
 
         Raises:
             MissingMessagesError: The earlier messages do not arrive.
@@ -84,20 +89,24 @@ class Resequencer:
         on_complete()
 
         self._has_gap.clear()
-        await self._has_gap.wait()
+        while not self._has_gap.is_set():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._durable.ack_wait / _PAUSE_CHECKS_PER_ACK_WAIT):
+                    await self._has_gap.wait()
+            self._check_pause(time.monotonic())
+
         raise BrokerUnavailableError(
             f"A delivery from {self._durable} has expired or gone to another process.", fix=_RECONNECT_FIX
         )
 
     async def _wait_for_missing(self, api: JetStreamApi, wake_puller: Callable[[], None]) -> None:
         durable = self._durable
-        pull_at = progress_at = counted_at = time.monotonic()
+        pull_at = progress_at = self._checked_at = time.monotonic()
         fewest_missing = None
         while True:
             missing = await self._count_missing(api)
             now = time.monotonic()
-            self._check_pause(now - counted_at)
-            counted_at = now
+            self._check_pause(now)
             if not missing:
                 return
 
@@ -121,13 +130,15 @@ class Resequencer:
             wake_puller()
             await asyncio.sleep(_CHECK_SECONDS)
 
-    def _check_pause(self, seconds: float) -> None:
-        """End the connection if a delivery could have expired in the time between two responses of the server."""
-        if seconds > _MAX_PAUSE_FRACTION * self._durable.ack_wait:
+    def _check_pause(self, now: float) -> None:
+        """End the connection if a delivery could have expired since the previous check."""
+        seconds = now - self._checked_at
+        if seconds > self._max_pause:
             raise BrokerUnavailableError(
                 f"Reading {self._durable} was interrupted for {seconds:.1f} s, so deliveries may have expired.",
                 fix=_RECONNECT_FIX,
             )
+        self._checked_at = now
 
     async def _count_missing(self, api: JetStreamApi) -> int:
         """Return how many unacknowledged messages this process lacks. The result may be too high, but not too low."""

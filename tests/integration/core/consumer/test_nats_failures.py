@@ -6,8 +6,8 @@ import sys
 import textwrap
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import closing, contextmanager, nullcontext
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from pathlib import Path
 
 import pytest
@@ -286,6 +286,59 @@ def test_process_that_continues_after_a_freeze_skips_no_message(nats: Nats, is_r
         (first,) = fetch(fetcher, 1)
         fetcher.acknowledge([first])
         assert ids([first, *fetch(fetcher, 1)]) == [earlier.event_id, later.event_id]
+
+
+class ManualLeases:
+    """Implements `FetchLeases`, so that the test decides when a takeover happens."""
+
+    is_ours = True
+
+    def request(self, queues: Collection[str]) -> None:
+        pass
+
+    def is_held(self, queue: str) -> bool:
+        return self.is_ours
+
+    def is_taken(self, queue: str) -> bool:
+        return not self.is_ours
+
+
+def test_process_that_takes_over_again_after_a_freeze_skips_no_message(nats: Nats) -> None:
+    """The deliveries during the freeze have consecutive numbers, so no gap reveals that they have expired."""
+    harness = SourceHarness(nats)
+    slow, finished, earlier, later = map(harness.message, range(4))
+    source = nats_source.NatsSource(
+        nats.broker, harness.consumer, [harness.source], prefetch=2, ack_wait=2.0, timeout=WAIT
+    )
+    leases = ManualLeases()
+    source.keep_order(leases)
+    info = f"CONSUMER.INFO.{harness.source}.{durable_name(harness.consumer, harness.source)}"
+
+    with closing(source):
+        source.open()
+        wait_until(lambda: nats.streams.api(info)["num_waiting"], WAIT)
+
+        with ExitStack() as stack:
+            with frozen(source):
+                harness.send(slow, finished)
+                other_member = stack.enter_context(harness.member(prefetch=2))
+                other_member.acknowledge(fetch(other_member, 2)[1:])
+                harness.send(earlier)
+                assert ids(fetch(other_member, 1)) == [earlier.event_id]
+
+            time.sleep(0.3)  # The process reads its socket before it learns about the takeover.
+            leases.is_ours = False
+            time.sleep(1)
+            leases.is_ours = True
+            time.sleep(1)
+
+            source.acknowledge(source.poll(0.1, 2)[1:])  # The inbox would skip the finished message.
+            harness.send(later)
+            assert ids(source.poll(1, 1)) == []
+
+        first_two = fetch(source, 2)
+        source.acknowledge(first_two)
+        assert ids([*first_two, *fetch(source, 1)]) == [slow.event_id, earlier.event_id, later.event_id]
 
 
 # Sources
