@@ -1,0 +1,31 @@
+"""``deliver_to`` delivers the events that Django handlers add."""
+
+from datetime import UTC, datetime, timedelta
+
+from django.db.transaction import atomic
+from django.test import TestCase
+
+from pillarbox import Event
+from pillarbox.frameworks.django import Consumer, captured_events, outbox
+
+
+class FollowUpEvents(TestCase):
+    def test_follow_up_events_are_delivered_after_the_capturing_block_has_ended(self):
+        consumer = Consumer("follow-ups", sources=["orders"])
+        tomorrow = datetime.now(UTC) + timedelta(days=1)
+        handled = []
+
+        def handle(event):
+            handled.append(event.type)
+            if event.type == "placed":
+                outbox.add(Event({}, type="paid"), to="orders")
+
+        for event_type in ("placed", "paid", "expired"):
+            consumer.on(event_type)(handle)
+
+        with captured_events() as events, atomic():
+            outbox.add(Event({}, type="expired"), to="orders", available_at=tomorrow)
+            outbox.add(Event({}, type="placed"), to="orders")
+        events.deliver_to(consumer, at=tomorrow)
+
+        assert handled == ["placed", "paid", "expired"]
