@@ -112,6 +112,8 @@ def test_only_a_lasting_problem_is_a_finding(case: str) -> None:
         (beat(), group(1, waiting=30, age=0.0), False),
         (beat(), group(1, waiting=0, age=None), False),
         (beat(lag=2.0), group(1, waiting=30, age=None), False),
+        (beat(rate=5.0), group(1, waiting=2, age=None), False),
+        (beat(rate=5.0), group(1, waiting=3_000, age=None), True),
     ],
 )
 def test_waiting_events_of_unknown_age_are_listed_as_not_checked(
