@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.chart import Bar, bar_chart
-from bench.commands import scale, sizing, sources, web
+from bench.commands import scale, sizing, sources, web, week
 from bench.commands.record import load_results
 from bench.handlers import report as handlers_report
 from bench.peers import report
@@ -177,6 +177,7 @@ def render_sections(results: Results) -> dict[str, str]:
         "takeover": table("takeover", _takeover, "Failure", "Database", "Wait, s"),
         "writes": table("write", _writes, "Database", *writes),
         "history": table("history", _history, "Database", *history),
+        "week": _week(_of_kind(results, "week")),
         "hand-written": table("drain", _relays, *comparison),
         "consumers": table("consume", _consumers, *comparison),
         "handlers": handlers_report.render_tables(_of_kind(results, "handlers")),
@@ -193,7 +194,7 @@ def render_sizing_sections(results: Results) -> dict[str, str]:
     """Return the tables of the sizing page by section name."""
     summaries = _of_kind(results, "sizing")
     headings = ("", *(f"{SERVERS[name]} {version}" for run in summaries for name, version in run["versions"].items()))
-    sections = {}
+    sections = {"key-index": _compare_databases(_of_kind(results, "week"), week.describe_key_index)}
     for section, describe in (("event", sizing.describe_event), ("day", sizing.describe_day)):
         columns = [*map(describe, summaries)]
         labels = columns[0] if columns else ()
@@ -231,6 +232,19 @@ def _peers(summary: Summary) -> str:
 
 def _scale(summary: Summary) -> str:
     return recorded_table(scale.headings(summary), [summary], scale.rows)
+
+
+def _week(summaries: list[Summary]) -> str:
+    notes = dict.fromkeys(map(describe_recording, summaries))
+    return "\n\n".join([_compare_databases(summaries, week.describe_operations), *notes])
+
+
+def _compare_databases(summaries: list[Summary], describe: Callable[[Summary], dict[str, str]]) -> str:
+    """Return a table with one column for each database, and one row for each label that ``describe`` returns."""
+    headings = ("", *(SERVERS[summary["database"]] for summary in summaries))
+    columns = [describe(summary) for summary in summaries]
+    labels = columns[0] if columns else ()
+    return markdown_table(headings, ((label, *(column[label] for column in columns)) for label in labels))
 
 
 def _web(summary: Summary) -> str:

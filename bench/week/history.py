@@ -104,7 +104,7 @@ def build_history(engine: Engine, orders: int) -> None:
 
         _insert_orders(connection, orders)
 
-    KEY_INDEX.create(engine)
+    _create_key_index(engine)
     with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
         # Otherwise, autovacuum would process the whole week during the measurement.
         analyze = "VACUUM ANALYZE {}" if engine.dialect.name == "postgresql" else ANALYZE["mysql"]
@@ -115,6 +115,20 @@ def build_history(engine: Engine, orders: int) -> None:
 def count_row_ids(orders: int) -> int:
     """Return the number of events that these orders have, including their timers."""
     return orders + orders // 10
+
+
+def _create_key_index(engine: Engine) -> None:
+    if engine.dialect.name != "mysql":
+        KEY_INDEX.create(engine)
+        return
+
+    # Random inserts leave pages about 70% full. MySQL would fill them completely, and each new key would split one.
+    with engine.connect() as connection:
+        connection.execute(text("SET GLOBAL innodb_fill_factor = 70"))
+        try:
+            KEY_INDEX.create(connection)
+        finally:
+            connection.execute(text("SET GLOBAL innodb_fill_factor = DEFAULT"))
 
 
 def _insert_orders(connection: Connection, orders: int) -> None:
