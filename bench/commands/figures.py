@@ -194,7 +194,7 @@ def render_sizing_sections(results: Results) -> dict[str, str]:
     """Return the tables of the sizing page by section name."""
     summaries = _of_kind(results, "sizing")
     headings = ("", *(f"{SERVERS[name]} {version}" for run in summaries for name, version in run["versions"].items()))
-    sections = {"key-index": _compare_databases(_of_kind(results, "week"), week.describe_key_index)}
+    sections = {}
     for section, describe in (("event", sizing.describe_event), ("day", sizing.describe_day)):
         columns = [*map(describe, summaries)]
         labels = columns[0] if columns else ()
@@ -235,16 +235,13 @@ def _scale(summary: Summary) -> str:
 
 
 def _week(summaries: list[Summary]) -> str:
-    notes = dict.fromkeys(map(describe_recording, summaries))
-    return "\n\n".join([_compare_databases(summaries, week.describe_operations), *notes])
-
-
-def _compare_databases(summaries: list[Summary], describe: Callable[[Summary], dict[str, str]]) -> str:
-    """Return a table with one column for each database, and one row for each label that ``describe`` returns."""
     headings = ("", *(SERVERS[summary["database"]] for summary in summaries))
-    columns = [describe(summary) for summary in summaries]
+    columns = [week.describe_operations(summary) for summary in summaries]
     labels = columns[0] if columns else ()
-    return markdown_table(headings, ((label, *(column[label] for column in columns)) for label in labels))
+    table = markdown_table(headings, ((label, *(column[label] for column in columns)) for label in labels))
+
+    notes = dict.fromkeys(map(describe_recording, summaries))
+    return "\n\n".join([table, *notes])
 
 
 def _web(summary: Summary) -> str:
