@@ -63,6 +63,9 @@ class Throttle:
     normal batch undoes one such step. If the database stays slow, the median rises and the throttle stops backing off.
     That is intended: with a permanent backoff, pruning would never catch up.
 
+    A batch that deletes nothing counts as normal, and is left out of the median. It has only searched, which can be
+    much faster or much slower than deleting.
+
     Args:
         batch: The maximum number of events per batch.
         rate: The maximum number of events per second, or 0 for no limit.
@@ -95,12 +98,14 @@ class Throttle:
         """Record the size and duration of a batch, and return the seconds to pause."""
         cost = seconds / (events + _BATCH_OVERHEAD)
         can_compare_to_median = len(self._seconds_per_event) >= _MIN_SAMPLES and seconds > _MIN_SLOW_SECONDS
-        if can_compare_to_median and cost > _SLOW_FACTOR * median(self._seconds_per_event):
+        if events and can_compare_to_median and cost > _SLOW_FACTOR * median(self._seconds_per_event):
             self._slow_down()
         else:
             self._speed_up()
 
-        self._seconds_per_event.append(cost)
+        if events:
+            self._seconds_per_event.append(cost)
+
         rate_pause = events / self._rate - seconds if self._rate else 0.0
         share_pause = seconds * (1 / self._share - 1)
         return max(rate_pause, share_pause, self._backoff)

@@ -61,6 +61,25 @@ def test_small_batch_is_not_mistaken_for_a_slow_one() -> None:
     assert throttle.batch == 500
 
 
+def test_fast_empty_batches_do_not_make_normal_ones_look_slow() -> None:
+    throttle = Throttle(batch=100)
+    for _ in range(31):
+        throttle.record_batch(0, seconds=0.001)
+
+    pauses = [throttle.record_batch(throttle.batch, seconds=0.05) for _ in range(10)]
+
+    assert max(pauses) == pytest.approx(0.05)
+
+
+def test_long_searches_that_find_nothing_cause_no_backoff() -> None:
+    throttle = Throttle(batch=500)
+    record_normal_batches(throttle)
+
+    pauses = [throttle.record_batch(0, seconds=0.05) for _ in range(10)]
+
+    assert max(pauses) == pytest.approx(0.05)
+
+
 def test_conflicts_increase_the_pause_to_at_most_30_seconds() -> None:
     throttle = Throttle()
     assert [throttle.record_conflict() for _ in range(9)] == [0.25, 0.5, 1, 2, 4, 8, 16, 30, 30]
