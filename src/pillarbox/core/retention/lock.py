@@ -60,7 +60,7 @@ class _SessionLock:
                 if not error.connection_invalidated:
                     raise
 
-            self.release()
+            self.release()  # The lock is lost, for example because MySQL ended the idle session during a long pause.
 
         # Use autocommit, because an open transaction would delay InnoDB's purge and PostgreSQL's vacuum while pruning.
         connection = self._engine.connect().execution_options(isolation_level="AUTOCOMMIT")
@@ -85,7 +85,8 @@ class _SessionLock:
         self._connection = None
         try:
             # Release the lock explicitly, because the server may take a moment to notice the disconnect.
-            fetch(connection, self._queries.release)
+            if not connection.invalidated:
+                fetch(connection, self._queries.release)
         except exc.DBAPIError as error:
             log.debug("could not release the prune lock; closing its connection instead: %s", error)
         finally:

@@ -1,5 +1,6 @@
 """Which events the pruner removes and which it keeps, on every database."""
 
+from contextlib import closing
 from dataclasses import replace
 
 import pytest
@@ -7,6 +8,7 @@ from sqlalchemy import Engine
 from sqlalchemy import event as sqlalchemy_event
 
 from pillarbox.core.retention.archive import ArchivedEvent
+from pillarbox.core.retention.lock import create_prune_lock
 from pillarbox.core.retention.policy import RetentionPeriods
 from pillarbox.core.retention.pruner import ARCHIVE_TO_TABLE, Pruner, PruneSettings
 from pillarbox.core.retention.selection import read_scope
@@ -16,6 +18,7 @@ from pillarbox.errors import ArchiveFailedError
 from pillarbox.ops.repair.prune_preview import preview
 from pillarbox.support import faultpoints
 from pillarbox.support.process.clock import SystemClock
+from services.waiting import wait_until
 from tests.support.outbox.event_specs import (
     DAY,
     EventSpec,
@@ -225,6 +228,23 @@ def test_only_one_pruner_works_at_a_time_and_the_next_takes_over(outbox: SqlOutb
     assert first.step().locked_out
     second.close()
     second_engine.dispose()
+
+
+def test_pruner_continues_after_a_pause_longer_than_the_idle_timeout(outbox: SqlOutbox, engine: Engine) -> None:
+    if outbox.dialect != "mysql":
+        pytest.skip("only MySQL and MariaDB end a session that is idle outside a transaction")
+    insert_events(outbox, [EventSpec(["SENT"], [60]) for _ in range(10)])
+    short_timeout_engine = create_own_engine(outbox.url, pool_size=2, timeouts=Timeouts(idle=2))
+    other_lock = create_prune_lock(engine)
+
+    with closing(Pruner(short_timeout_engine, PruneSettings(WEEK, batch=2))) as pruner:
+        assert pruner.step().removed == 2
+        wait_until(other_lock.try_acquire)  # The server has ended the session that held the lock.
+        other_lock.release()
+
+        assert pruner.step().removed == 2
+
+    short_timeout_engine.dispose()
 
 
 def test_large_events_are_pruned_in_small_transactions(
