@@ -5,12 +5,13 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
 from unittest.mock import patch
+from uuid import uuid4
 
 import pytest
 from sqlalchemy.orm import Session
 from starlette.testclient import TestClient
 
-from pillarbox import Consumer, Event, Outbox, Received, relay_for
+from pillarbox import Consumer, Event, Outbox, Received, install, relay_for
 from pillarbox.core.inbox import heartbeats
 from pillarbox.ops.dashboard import Dashboard
 from pillarbox.ops.status.diagnose import runbook
@@ -242,3 +243,99 @@ def test_the_reprocess_runbook_counts_the_deleted_records(services: Services, in
     inline.run("requeue", "--include-unapplied", "--file", "again.jsonl", "--yes")
     services.work(until_handled=8)
     assert sorted(services.handled[6:]) == sorted(newest)
+
+
+def run_on_orders_alone(services: Services, inline: Inline, *arguments: str) -> str:
+    result = inline.run(*arguments, "--database", services.orders.database, env=services.orders.env)
+    return " ".join(result.out.split())
+
+
+def test_reconcile_warns_before_it_advises_a_requeue_for_an_unknown_consumer(
+    services: Services, inline: Inline
+) -> None:
+    command = ("reconcile", "--grace", "0", "--consumer", f"{services.billing}=orders")
+
+    alone = run_on_orders_alone(services, inline, *command)
+    with_inbox = run_on_orders_alone(services, inline, *command, "--inbox", services.payments.database)
+
+    assert alone.startswith(f"3 discrepancies. No inbox that was read knows {services.billing}")
+    assert "next: check that the consumer's database was read" in alone
+    assert with_inbox.startswith("No discrepancy was found")
+
+
+def test_reconcile_does_not_repeat_a_hint_that_was_followed(services: Services, inline: Inline) -> None:
+    options = ("--database", services.payments.database, "--consumer", f"{services.billing}=orders")
+
+    text = " ".join(inline.run("reconcile", *options, env=services.payments.env).out.split())
+
+    assert "pass --consumer" not in text
+    assert "published nothing for it to orders" in text
+
+
+def test_reconcile_finds_a_consumer_before_its_first_success(services: Services, inline: Inline) -> None:
+    services.payments.execute("DELETE FROM pillarbox_inbox_event")
+    for key, event_id in enumerate(list_event_ids(services.orders)):
+        services.payments.park(parked_event(event_id, str(key), "LookupError"), consumer=services.billing)
+
+    report = inline.run("reconcile", "--grace", "0", "--json").json
+
+    assert report["found"] == {"consumer_dead_letter": 3}
+    assert report["unchecked"] == []
+    assert services.billing in report["consumers"]
+
+
+def test_the_total_row_does_not_count_unknown_as_zero(services: Services, inline: Inline) -> None:
+    services.orders.park(parked_event("e1", "1", "LookupError"), consumer=services.checkout)
+
+    assert "total 0 unknown unknown 1+ " in run_on_orders_alone(services, inline, "status")
+    assert "total 0 0 0 1 " in run_on_orders_alone(services, inline, "status", "--inbox", services.payments.database)
+
+
+@pytest.fixture
+def stock(inline: Inline, tmp_path: Path) -> Shop:
+    """Return a configured service with only an inbox. It has handled an event of a service with only an outbox."""
+    broker = f"database+sqlite:///{tmp_path / 'log.db'}"
+    orders = Shop.create(f"sqlite:///{tmp_path / 'orders.db'}", broker)
+    for (table,) in orders.rows("SELECT name FROM sqlite_master WHERE type = 'table' AND name LIKE 'pillarbox_inbox%'"):
+        orders.execute(f"DROP TABLE {table}")
+    stock = Shop(f"sqlite:///{tmp_path / 'stock.db'}", broker)
+    install(stock.database, ["inbox"])
+    write_settings(inline.folder, orders=orders, stock=stock)
+
+    orders.add_events(1)
+    relay_for(orders.database, broker).run(until_empty=True)
+    consume_one_order(stock, "stock")
+    return stock
+
+
+def test_an_event_that_an_inbox_only_service_lost_is_found_and_requeued(stock: Shop, inline: Inline) -> None:
+    assert inline.run("reconcile").code == 0
+    inline.run("reconcile", "--outbox", "stock").assert_stderr("only an inbox")
+    stock.execute(f"UPDATE pillarbox_inbox_event SET event_id = '{uuid4()}'")
+
+    options = ("--outbox", "orders", "--consumer", "stock=orders", "--grace", "0", "--out", "found")
+    assert inline.run("reconcile", *options, "--json").json["found"] == {"behind": 1, "ghost": 1}
+
+    for option in ("--dry-run", "--yes"):
+        assert inline.run("requeue", "--include-unapplied", "--file", "found", option).code == 0
+    assert inline.run("relay", "--outbox", "orders", "--until-empty").code == 0
+    consume_one_order(stock, "stock")
+
+
+@pytest.mark.parametrize("option", ["--dry-run", "--until-done"])
+def test_prune_names_the_option_for_an_inbox_only_service(stock: Shop, inline: Inline, option: str) -> None:
+    alone = inline.run("prune", option, "--outbox", "stock")
+
+    assert (alone.code, "--part inbox" in alone.out) == (2, True)
+    assert inline.run("prune", option).code == 0
+    assert inline.run("prune", option, "--part", "inbox").code == 0
+
+
+def test_an_inbox_only_service_does_not_change_the_trace_of_a_ghost(stock: Shop, inline: Inline) -> None:
+    ghost = str(uuid4())
+    stock.execute(f"UPDATE pillarbox_inbox_event SET event_id = '{ghost}'")
+
+    together = inline.run("trace", ghost, "--json").json
+    selected = inline.run("trace", ghost, "--json", "--outbox", "orders").json
+
+    assert together["verdict"]["name"] == selected["verdict"]["name"]

@@ -61,6 +61,13 @@ def is_inbox_only(connection: Connection) -> bool:
     return not has_outbox
 
 
+def is_outbox_only(connection: Connection) -> bool:
+    """Return True for the database of a service that only publishes: it has an outbox and no table of the inbox."""
+    tables = inspect(connection).get_table_names(schema=naming_of(connection).schema or None)
+    has_inbox = any(name.startswith("pillarbox_inbox_") for name in tables)
+    return not has_inbox and has_table(connection, outbox_meta.name)
+
+
 def check_installation(connection: Connection) -> bool:
     """Call `check_schema` for the outbox, or for the inbox if there is no outbox. Return True if there is an outbox."""
     if is_inbox_only(connection):

@@ -24,8 +24,10 @@ from pillarbox.cli.commands.trace import (
 from pillarbox.cli.options import Inboxes, option, parse_time
 from pillarbox.cli.outboxes import apply_plans
 from pillarbox.cli.output import progress
+from pillarbox.errors import ConfigError
 
 if TYPE_CHECKING:
+    from pillarbox.ops.queries.systems import Systems
     from pillarbox.support.config import Config
 
 
@@ -71,7 +73,6 @@ def reconcile(
     selected = context.settings_by_outbox()
     # The other outboxes are needed so that their events are not reported as ghosts (published, but in no outbox).
     outboxes = context.configured_outboxes()
-    groups = _group_by_broker(selected)
 
     def reconcile_group(names: list[str]) -> Result:
         file = out
@@ -89,6 +90,7 @@ def reconcile(
         return Result(data, lambda: render_report(report, file), code)
 
     with open_systems(outboxes, inbox or (), parse_consumers(consumer), timeout=timeout) as systems:
+        groups = _group_by_broker(_without_inbox_only(selected, systems))
         return apply_plans({", ".join(names): names for names in groups}, reconcile_group)
 
 
@@ -101,6 +103,23 @@ def _parse_applied(values: list[str]) -> dict[str, str]:
             raise typer.BadParameter("expected a consumer's name, `=`, and a query", param_hint="--applied")
         queries[name] = query
     return queries
+
+
+def _without_inbox_only(selected: Mapping[str, Config], systems: Systems) -> dict[str, Config]:
+    """Leave out the databases that have only an inbox. They are still read for the events of the others."""
+    from pillarbox.db.inspection import is_inbox_only
+
+    outboxes = dict(selected)
+    for outbox in systems.outboxes:
+        if outbox.name in selected and outbox.transactions.read(is_inbox_only):
+            del outboxes[outbox.name]
+
+    if not outboxes:
+        raise ConfigError(
+            "There is no outbox to compare with: the database has only an inbox.",
+            fix="Run the command on the producer's outbox. List this database under [outboxes], or pass --inbox URL.",
+        )
+    return outboxes
 
 
 def _group_by_broker(outboxes: Mapping[str, Config]) -> list[list[str]]:

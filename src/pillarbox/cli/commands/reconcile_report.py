@@ -49,6 +49,11 @@ _CHECK_OTHER_SERVICES: Final = (
     " publishes events under [outboxes] in a configuration file, and run this command again with --config FILE."
     " Do not undo or repeat anything until then."
 )
+_CHECK_OTHER_INBOXES: Final = (
+    "No inbox that was read knows {names}, so all events count as behind. That is correct for a consumer that has"
+    " never run, or whose records were deleted. If it uses another database, do not requeue: run this command again"
+    " with --inbox URL."
+)
 # The reasons why an event can be missing from a system without counting as a discrepancy.
 _BENIGN_REASONS: Final = {
     "in_flight": "in flight",
@@ -65,6 +70,8 @@ def render_report(report: Report, out: Path | None) -> list[str]:
     lines = wrap(_summarize(report))
     if "ghost" in report.found:
         lines += wrap(_CHECK_OTHER_SERVICES)
+    if "behind" in report.found and report.unknown_consumers:
+        lines += wrap(_CHECK_OTHER_INBOXES.format(names=", ".join(report.unknown_consumers)))
 
     rows_read = ", ".join(f"{system} {rows:,}" for system, rows in report.read.items()) or "none"
     lines += wrap(f"{report.since:%Y-%m-%d %H:%M:%S} to {report.until:%Y-%m-%d %H:%M:%S} UTC; rows: {rows_read}")
@@ -73,6 +80,9 @@ def render_report(report: Report, out: Path | None) -> list[str]:
 
     for kind, count in report.found.items():
         meaning, next_step = _DISCREPANCIES[kind]
+        if kind == "behind" and report.unknown_consumers:
+            next_step = f"check that the consumer's database was read (--inbox URL). Then {next_step}"
+
         examples = [example for example in report.examples if example.kind is kind]
         lines += ["", *wrap(f"{kind}: {meaning}", f"{count:,} ")]
         for example in examples:

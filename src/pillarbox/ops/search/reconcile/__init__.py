@@ -17,7 +17,7 @@ from tempfile import TemporaryDirectory
 from typing import BinaryIO, Final
 
 from pillarbox.db import clock
-from pillarbox.db.inspection import check_schema
+from pillarbox.db.inspection import check_schema, is_inbox_only
 from pillarbox.db.queries import events
 from pillarbox.errors import ConfigError, DatabaseUnavailableError, InvalidFileError
 from pillarbox.ops.queries.systems import Gap, OutboxAccess, Systems, record_failure
@@ -51,6 +51,7 @@ class Report:
         gaps: The systems that could not be checked, each with the reason.
         consumers: The consumers whose inboxes were compared with the events.
         unchecked: The published events for which it is unknown whether a consumer needs them, each with the reason.
+        unknown_consumers: The consumers that the user named, but that are in none of the inboxes that were read.
     """
 
     since: datetime
@@ -62,6 +63,7 @@ class Report:
     gaps: tuple[Gap, ...]
     consumers: tuple[str, ...]
     unchecked: tuple[Gap, ...]
+    unknown_consumers: tuple[str, ...]
 
     @property
     def complete(self) -> bool:
@@ -141,6 +143,7 @@ def reconcile(
             gaps=tuple(collector.gaps),
             consumers=tuple(checked),
             unchecked=tuple(collector.unchecked),
+            unknown_consumers=tuple(collector.unknown_consumers),
         )
 
         if report.complete:
@@ -233,6 +236,8 @@ def _classify_unknown(
         for outbox in systems.outboxes:
             if not unknown:
                 break
+            if outbox.transactions.read(is_inbox_only):
+                continue
 
             for event in outbox.transactions.read(partial(events.get_by_event_ids, event_ids=list(unknown))):
                 unknown.pop(event.event_id, None)

@@ -96,6 +96,7 @@ class Collector:
     Attributes:
         gaps: The systems that could not be read.
         unchecked: The published events that may be missing from a consumer, although its inbox was read.
+        unknown_consumers: The consumers that the user named, but that are in no inbox.
     """
 
     def __init__(
@@ -109,6 +110,7 @@ class Collector:
     ) -> None:
         self.gaps = list(systems.unavailable)
         self.unchecked: list[Gap] = []
+        self.unknown_consumers: list[str] = []
         self._systems = systems
         self._outboxes = outboxes
         self._outbox = outboxes[0]  # Its clock and its broker apply to all outboxes.
@@ -307,6 +309,7 @@ class Collector:
         # inbox records, so it counts as completely read.
         if len(has_inbox) == len(self._systems.inboxes):
             if any(has_inbox):
+                self.unknown_consumers = [name for name in self._systems.consumers if name not in records]
                 for name in self._systems.consumers:
                     records[name].uses_outbox = True
             if not records:
@@ -403,6 +406,7 @@ class Collector:
             return {}
 
         all_matches = sorted(self._store.matching_routes("inbox"), key=lambda match: match.last_sent_at or 0.0)
+        parked_matches = self._store.matching_routes("parked")
         published = self._store.published_routes()
         retired = self._read_retired_names()
         unread_topics = {route.topic for route in published} - retired
@@ -411,7 +415,8 @@ class Collector:
         for name in sorted(records):
             matches = [match for match in all_matches if match.name == name]
             applied = {match.route for match in matches}
-            scope = ConsumerScope(name, records[name], self._systems.consumers.get(name, ()), applied)
+            parked = {match.route for match in parked_matches if match.name == name}
+            scope = ConsumerScope(name, records[name], self._systems.consumers.get(name, ()), applied, parked)
 
             # For each topic and partition: when the newest event that the consumer has applied was published.
             caught_up_to = {(match.route.topic, match.partition): match.last_sent_at or 0.0 for match in matches}
@@ -424,11 +429,13 @@ class Collector:
             if reasons:
                 self.unchecked += [Gap(f"consumer {name}", reason) for reason in reasons]
             elif not consumers[name].routes:
-                reason = f"it has handled none of these events; if it should have, pass --consumer {name}=DESTINATION"
-                self.gaps.append(Gap(f"consumer {name}", reason))
+                self.gaps.append(Gap(f"consumer {name}", scope.describe_no_events()))
 
         if unread_topics and not self._systems.consumers:
-            reason = "no consumer was found; add its database (--inbox URL), or pass --consumer NAME=DESTINATION"
+            reason = (
+                "no consumer was found; add its database (--inbox URL)."
+                " If it has no records there, also pass --consumer NAME=DESTINATION"
+            )
             self.unchecked.append(Gap(f"the events in {join_names(unread_topics)}", reason))
 
         return consumers

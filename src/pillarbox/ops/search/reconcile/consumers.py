@@ -42,12 +42,14 @@ class ConsumerScope:
     Attributes:
         named_topics: The topics that the user passed with `--consumer NAME=TOPIC`.
         applied: The routes of the period's events that are in the consumer's inbox.
+        parked: The routes of the period's events that it has received, but not finished.
     """
 
     name: str
     records: ConsumerRecords
     named_topics: Collection[str]
     applied: Collection[Route]
+    parked: Collection[Route] = ()
 
     def expects(self, route: Route) -> bool:
         """Return whether the consumer should have applied every event of the route."""
@@ -72,13 +74,23 @@ class ConsumerScope:
 
         return [f"{join_names(names)}: {advice}" for advice, names in sorted(unchecked.items())]
 
+    def describe_no_events(self) -> str:
+        """Say how to check a consumer that is not expected to have any of the period's events."""
+        if not self.named_topics:
+            return f"it has handled none of these events; if it should have, pass --consumer {self.name}=DESTINATION"
+
+        return (
+            f"the checked outboxes published nothing for it to {join_names(self.named_topics)} in this period;"
+            " if another service did, list both databases under [outboxes] (--config FILE)"
+        )
+
     def receives(self, route: Route) -> bool | None:
         """Return whether the broker delivers the route to the consumer, or None if that is unknown."""
         if route.topic in self.named_topics or route in self.applied:
             return True
         if not self._may_read(route.topic):
             return False
-        if (route.topic, route.routing_key) in self._applied_addresses:
+        if (route.topic, route.routing_key) in self._received_addresses:
             return True
 
         # Only the broker knows its bindings, and another outbox's broker can have a topic with the same name.
@@ -112,11 +124,11 @@ class ConsumerScope:
 
     @property
     def _uses_outbox(self) -> bool:
-        return self.records.uses_outbox or bool(self.applied)
+        return self.records.uses_outbox or bool(self._received_addresses)
 
     @cached_property
-    def _applied_addresses(self) -> set[tuple[str, str]]:
-        return {(route.topic, route.routing_key) for route in self.applied}
+    def _received_addresses(self) -> set[tuple[str, str]]:
+        return {(route.topic, route.routing_key) for route in (*self.applied, *self.parked)}
 
     @cached_property
     def _running_reports(self) -> list[Report]:

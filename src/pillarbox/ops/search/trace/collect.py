@@ -115,10 +115,13 @@ def collect_facts(systems: Systems, event_id: str) -> TraceFacts:
     gaps = list(systems.unavailable)
     facts = TraceFacts(event_id)
     broker = None
+    has_searched_outbox = False
     for outbox in systems.outboxes:
         broker = outbox.broker
         with record_failure(outbox.name, gaps):
             facts = outbox.transactions.read(partial(_read_outbox, name=outbox.name, event_id=event_id))
+            has_searched_outbox |= facts.has_outbox
+            facts = replace(facts, has_outbox=has_searched_outbox)
         if facts.outbox or facts.archived_at:
             break
 
