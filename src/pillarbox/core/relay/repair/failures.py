@@ -179,7 +179,7 @@ def count_possibly_delivered(connection: Connection, rows: Sequence[FailureRow])
 
     unconfirmed_earlier: set[tuple[int, int]] = set()
     for query in (replays, attempts.distinct()):
-        unconfirmed_earlier.update((row_id, destination_no) for row_id, destination_no in connection.execute(query))
+        unconfirmed_earlier.update((row.id, row.destination_no) for row in connection.execute(query))
 
     return sum(row.cause in _POSSIBLY_DELIVERED or (row.id, row.destination_no) in unconfirmed_earlier for row in rows)
 
