@@ -32,11 +32,16 @@ def name_inbox_part(engine: Engine) -> str:
 
 
 class PartialReader:
-    """Runs each query once in its own transaction, and records a failure in `errors` instead of raising it."""
+    """Runs each query once in its own transaction, and records a failure in `errors` instead of raising it.
+
+    Attributes:
+        connect_error: The last timeout, if the reader has stopped and could not even begin a transaction.
+    """
 
     def __init__(self, engine: Engine, errors: dict[str, PillarboxError] | None = None) -> None:
         self.errors = {} if errors is None else errors
         self.database = mask_database_url(engine.url)
+        self.connect_error: PillarboxError | None = None
         self._transactions = Transactions(engine, tries=1)
         self._slow_failures: list[PillarboxError] = []
 
@@ -52,12 +57,21 @@ class PartialReader:
             self.errors[name] = self._slow_failures[-1]
             return default
 
+        has_connected = False
+
+        def run_query(connection: Connection) -> T:
+            nonlocal has_connected
+            has_connected = True
+            return query(connection)
+
         started = time.monotonic()
         try:
-            return self._transactions.read(query)
+            return self._transactions.read(run_query)
         except tolerate as error:
             if time.monotonic() - started >= _SLOW_SECONDS:
                 self._slow_failures.append(error)
+            if len(self._slow_failures) >= MAX_SLOW_FAILURES and not has_connected:
+                self.connect_error = error
             self.errors[name] = error
             return default
 

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
-from sqlalchemy import Connection, make_url
+from sqlalchemy import Connection, event, make_url
 
 from pillarbox.core.inbox import heartbeats
 from pillarbox.db.connections.engines import Timeouts
@@ -18,6 +18,7 @@ from pillarbox.ops.status.wiring import collect_backlog
 from pillarbox.ops.telemetry.backlog import BacklogCache
 from pillarbox.ops.telemetry.metrics import RelayCollector
 from pillarbox.support.config import Config
+from pillarbox_lab.proxy import FaultProxy
 from tests.support.cli.processes import Finished, Inline
 from tests.support.cli.shop import Shop, parked_event
 from tests.support.ops.dashboard import DashboardHarness
@@ -105,6 +106,27 @@ def test_after_two_timeouts_the_outbox_is_skipped_but_the_consumers_are_read(
 
     assert (result.code, len(calls)) == (1, 2)
     assert (result.json["relays"], result.json["consumers"][0]["dead_letters"]) == (None, 1)
+
+
+@pytest.mark.long
+@on_mysql_and_postgres
+def test_status_reconnects_only_once_to_a_database_that_has_frozen(
+    shop: Shop, inline: Inline, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    url = make_url(shop.database)
+    attempts = []
+
+    with FaultProxy(url.host, url.port) as proxy:
+
+        def freeze(connection: Connection) -> None:
+            event.listen(connection.engine, "do_connect", lambda *_: attempts.append("connect"), insert=True)
+            proxy.freeze()
+            connection.exec_driver_sql("SELECT 1")
+
+        monkeypatch.setattr("pillarbox.ops.status.monitor.read_mode", freeze)
+        result = inline.run("status", "--json", env=Shop(proxy.through(shop.database), shop.broker).env)
+
+    assert (result.code, result.json["dead_letters"], len(attempts)) == (1, None, 1)
 
 
 def test_unreadable_failures_are_unknown_in_every_view(shop: Shop, dashboard: DashboardHarness, inline: Inline) -> None:
