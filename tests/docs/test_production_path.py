@@ -53,8 +53,12 @@ def test_the_checklist_starts_with_at_most_eight_steps() -> None:
 
 
 def test_both_readmes_state_the_number_of_tables(tmp_path: Path) -> None:
-    engine = create_engine(f"sqlite:///{tmp_path / 'shop.db'}", poolclass=NullPool)
-    install(engine)
-    count = len(inspect(engine).get_table_names())
-    assert f" {count} tables " in read(README)
-    assert f" {count} 张表" in read(ROOT / "README.zh-CN.md")
+    counts = {}
+    for part in ("outbox", "inbox"):
+        engine = create_engine(f"sqlite:///{tmp_path / part}.db", poolclass=NullPool)
+        install(engine, [part])
+        counts[part] = len(inspect(engine).get_table_names())
+
+    assert "{outbox} tables in your database to publish events, and {inbox} to consume".format(**counts) in read(README)
+    assert f"发布事件需要 {counts['outbox']} 张表" in read(ROOT / "README.zh-CN.md")
+    assert f"消费事件需要 {counts['inbox']} 张表" in read(ROOT / "README.zh-CN.md")

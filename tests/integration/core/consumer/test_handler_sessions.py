@@ -525,10 +525,10 @@ def test_deliver_to_runs_handlers_in_the_tests_transaction(
             place_order(session, service)
             with pytest.raises(TimeoutError):
                 pillarbox_outbox.deliver_to(consumer)
-            assert pillarbox_outbox.deliver_to(consumer).applied == 1
-            assert session.scalars(select(effect.c.note)).all() == ["order", "saw 1"]
+            assert pillarbox_outbox.deliver_to(consumer).applied == 2
+            assert session.scalars(select(effect.c.note)).all() == ["order", "saw 1", "saw 2"]
             stats = pillarbox_outbox.deliver_to(consumer, again=True)
-            assert (stats.duplicates, stats.applied) == (1, 1)
+            assert (stats.duplicates, stats.applied) == (2, 0)
             session.commit()
         transaction.rollback()
     assert (service.harness.notes(), service.harness.inbox_count(consumer)) == ([], 0)
@@ -549,8 +549,8 @@ def test_deliver_to_async_runs_handlers_in_the_tests_transaction(
                     pillarbox_outbox.deliver_to(consumer)
                 with pytest.raises(TimeoutError):
                     await pillarbox_outbox.deliver_to_async(consumer)
-                assert (await pillarbox_outbox.deliver_to_async(consumer)).applied == 1
-                assert (await session.scalars(select(effect.c.note))).all() == ["order", "saw 1"]
+                assert (await pillarbox_outbox.deliver_to_async(consumer)).applied == 2
+                assert (await session.scalars(select(effect.c.note))).all() == ["order", "saw 1", "saw 2"]
             await transaction.rollback()
 
     asyncio.run(run_test())

@@ -13,7 +13,6 @@ from sqlalchemy import Engine, MetaData, NullPool, create_engine, inspect
 from pillarbox import Pillarbox, install, tables
 from pillarbox.db.migrations.scripts import Part
 from pillarbox.errors import ConfigError
-from tests.support.paths import ROOT
 
 SIZES = {"outbox": 19, "inbox": 13}
 
@@ -40,6 +39,10 @@ def autogenerate(engine: Engine, **options: Any) -> None:
     with engine.begin() as connection:
         context = MigrationContext.configure(connection)
         upgrade = render_python_code(produce_migrations(context, metadata).upgrade_ops)
+
+    # `alembic upgrade` is a separate command. On MySQL, the comparison's transaction would block its DDL.
+    with engine.begin() as connection:
+        context = MigrationContext.configure(connection)
         exec(f"if True:\n    {upgrade}", {"op": Operations(context)})
 
 
@@ -105,8 +108,3 @@ def test_two_calls_of_tables_install_each_part_once(sqlite_url: str, first: Part
 def test_invalid_parts_are_refused(create: Callable[..., None], parts: object, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         create(create_engine("sqlite://"), parts=parts)
-
-
-def test_the_readme_gives_the_size_of_each_part() -> None:
-    readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    assert f"{SIZES['outbox']} tables in your database to publish events, and {SIZES['inbox']} to consume" in readme
