@@ -134,7 +134,7 @@ class Handler(NamedTuple):
         return result
 
     def _warn_about_returned_event(self, result: object) -> None:
-        """Warn once if the result is an event or a list of them. That is no error: the handler may have added it."""
+        """Warn once if the result is an event or a list of them. Do not fail: the handler may have added it."""
         values = result if isinstance(result, (list, tuple)) else [result]
         has_event = any(isinstance(value, Event) for value in values)
 
