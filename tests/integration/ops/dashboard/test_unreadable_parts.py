@@ -6,10 +6,11 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import create_autospec
 from uuid import uuid4
 
 import pytest
-from sqlalchemy import Connection, event, make_url
+from sqlalchemy import Connection, Engine, make_url
 
 from pillarbox.core.inbox import heartbeats
 from pillarbox.db.connections.engines import Timeouts
@@ -114,19 +115,20 @@ def test_status_reconnects_only_once_to_a_database_that_has_frozen(
     shop: Shop, inline: Inline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     url = make_url(shop.database)
-    attempts = []
+    connect = create_autospec(Engine.raw_connection, side_effect=Engine.raw_connection)
 
     with FaultProxy(url.host, url.port) as proxy:
 
         def freeze(connection: Connection) -> None:
-            event.listen(connection.engine, "do_connect", lambda *_: attempts.append("connect"), insert=True)
+            monkeypatch.setattr(Engine, "raw_connection", connect)
             proxy.freeze()
             connection.exec_driver_sql("SELECT 1")
 
         monkeypatch.setattr("pillarbox.ops.status.monitor.read_mode", freeze)
         result = inline.run("status", "--json", env=Shop(proxy.through(shop.database), shop.broker).env)
 
-    assert (result.code, result.json["dead_letters"], len(attempts)) == (1, None, 1)
+    attempts = sum(call.args[0].url.database == url.database for call in connect.call_args_list)
+    assert (result.code, result.json["dead_letters"], attempts) == (1, None, 1)
 
 
 def test_unreadable_failures_are_unknown_in_every_view(shop: Shop, dashboard: DashboardHarness, inline: Inline) -> None:
