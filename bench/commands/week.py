@@ -44,8 +44,8 @@ def run(options: argparse.Namespace) -> Summary:
     if options.events % 16 or options.events < 8_000:
         raise SystemExit("--events must be a multiple of 16, and at least 8000.")
 
-    found = find_server(options.database)
-    server = _find_own_server(options.database, found.url)
+    database_server = find_server(options.database)
+    server = _find_own_server(options.database, database_server.url)
     summary: Summary = {"bench": "week", "database": options.database, "events": options.events}
 
     def restart_server() -> None:
@@ -53,23 +53,27 @@ def run(options: argparse.Namespace) -> Summary:
         server.start()
 
     if not options.measure_only:
-        _fill_database(found.url, options.events)
+        _fill_database(database_server.url, options.events)
     if options.fill_only:
         return summary
 
     busy = machine.busy(1.0)
-    _fill_database(found.url, PRUNED_ORDERS)  # The first step prunes these orders, which leaves the outbox empty.
-    with _open_database(found.url, PRUNED_ORDERS) as engine:
+    # The first step prunes these orders, which leaves the outbox empty.
+    _fill_database(database_server.url, PRUNED_ORDERS)
+    with _open_database(database_server.url, PRUNED_ORDERS) as engine:
         summary["empty"] = measure_operations(engine, restart_server, _TRAFFIC_ORDERS)
 
-    with _open_database(found.url, options.events) as engine:
+    with _open_database(database_server.url, options.events) as engine:
         summary["week"] = measure_operations(engine, restart_server, _TRAFFIC_ORDERS)
         summary["key_index"] = measure_key_index(engine)
 
     for orders in (PRUNED_ORDERS, options.events):
-        _administer(found.url, f"DROP DATABASE {_database_name(orders)}")
+        _administer(database_server.url, f"DROP DATABASE {_database_name(orders)}")
 
-    return summary | {"versions": {options.database: found.version}, "machine": machine.facts() | {"busy_before": busy}}
+    return summary | {
+        "versions": {options.database: database_server.version},
+        "machine": machine.facts() | {"busy_before": busy},
+    }
 
 
 def _find_own_server(name: str, url: str) -> Server:

@@ -59,8 +59,8 @@ def map_failures(
 ) -> dict[str, T | PillarboxError]:
     """Like `map_outboxes`. Omit the outboxes that lack the selected event or consumer, unless all of them lack it."""
     outcomes = _map_responding(databases, lambda selected: selected.config, work)
-    found = {name: outcome for name, outcome in outcomes.items() if not isinstance(outcome, FailureNotFoundError)}
-    return found or outcomes
+    relevant = {name: outcome for name, outcome in outcomes.items() if not isinstance(outcome, FailureNotFoundError)}
+    return relevant or outcomes
 
 
 def run_on_outboxes(context: CommandContext, work: Callable[[Config], Result]) -> Result:

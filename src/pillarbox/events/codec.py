@@ -38,6 +38,8 @@ _ROUND_TRIP_FIX: Final = (
     f"{_SECRET_FIX} To accept JSON's conversions instead, pass a dict."
 )
 
+_MAX_QUOTED_LENGTH: Final = 200  # how many characters of a value an error message shows
+
 
 def encode(payload: object, *, event_type: str) -> bytes:
     """Encode ``payload`` as JSON bytes, for a reader that decodes them into plain JSON types.
@@ -441,7 +443,7 @@ def format_path(path: tuple[object, ...]) -> str:
         return "the payload"
 
     dotted_path = ".".join(map(str, path))
-    return f"field {dotted_path[:200]!r}"
+    return f"field {dotted_path[:_MAX_QUOTED_LENGTH]!r}"
 
 
 # Error messages without payload values --------------------------------------------------------------------------------

@@ -19,6 +19,8 @@ from pillarbox.events.types import EventType, check_version, declared_type, find
 P = TypeVar("P")
 AggregateId = str | int | UUID
 
+_MAX_QUOTED_LENGTH = 100  # how many characters of a value an error message shows
+
 
 @dataclass(frozen=True, slots=True)
 class Event(Generic[P]):
@@ -194,7 +196,9 @@ def _choose_id(event: Event[object], default: UUID) -> UUID:
     try:
         return UUID(event.id)
     except ValueError as error:
-        raise InvalidEventError(f"The event id must be a UUID, got {event.id[:100]!r}.", fix=fix) from error
+        raise InvalidEventError(
+            f"The event id must be a UUID, got {event.id[:_MAX_QUOTED_LENGTH]!r}.", fix=fix
+        ) from error
 
 
 def to_utc(name: str, value: object) -> datetime:

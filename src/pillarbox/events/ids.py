@@ -36,6 +36,10 @@ _BINARY_KEY_PREFIX: Final = "bytes~"
 _UNSTORABLE_CHARACTER: Final = re.compile(r"[\0\udc80-\udcff]")
 _UNSAFE_CHARACTER: Final = re.compile(r"[^A-Za-z0-9.:/_-]")
 
+# The two parts of a derived ID. Inboxes store these IDs, so the lengths must never change.
+_READABLE_LENGTH: Final = 40
+_HASH_LENGTH: Final = 40
+
 
 class EventIdGenerator:
     """Generates version 7 UUIDs that always increase, even if the clock moves backward (RFC 9562, section 6.2).
@@ -144,7 +148,7 @@ def derive_id_from_content(headers: Mapping[str, str], body: bytes, key: str | N
     sent_headers = sorted((name, value) for name, value in headers.items() if name != UNPARSED_AT)
     content = json.dumps([sent_headers, key, source]).encode() + body
     digest = sha256(content).hexdigest()
-    return f"no-id~{digest[:40]}"
+    return f"no-id~{digest[:_HASH_LENGTH]}"
 
 
 def derive_id(producer_id: str, *scope: str | None) -> str:
@@ -152,9 +156,9 @@ def derive_id(producer_id: str, *scope: str | None) -> str:
     # Inboxes store the result, so never change this calculation. Otherwise they would not recognize earlier events.
     prefix = derived_id_prefix(producer_id)
     content = json.dumps([producer_id, *scope]).encode()
-    return prefix + sha256(content).hexdigest()[:40]
+    return prefix + sha256(content).hexdigest()[:_HASH_LENGTH]
 
 
 def derived_id_prefix(producer_id: str) -> str:
     """Return the text that starts every ID that is derived from ``producer_id``."""
-    return f"{_UNSAFE_CHARACTER.sub('_', producer_id[:40])}~"
+    return f"{_UNSAFE_CHARACTER.sub('_', producer_id[:_READABLE_LENGTH])}~"

@@ -23,6 +23,8 @@ CloudEvent has some of them twice.
 DEFAULT_MAX_PAYLOAD_BYTES = 1_000_000
 """This limit leaves room for headers within the 1,048,588 bytes that a Kafka broker accepts by default."""
 
+_MAX_QUOTED_LENGTH = 40  # how many characters of a value an error message shows
+
 
 def check_name(field: str, value: object, *, allow_empty: bool = False, max_length: int = MAX_NAME_LENGTH) -> str:
     """Return ``value`` if every supported database and broker accepts it, or raise InvalidEventError (PB-010).
@@ -39,7 +41,7 @@ def check_name(field: str, value: object, *, allow_empty: bool = False, max_leng
 
     if len(value) > max_length:
         raise InvalidEventError(
-            f"The {field} has {len(value)} characters, the limit is {max_length}: {value[:40]!r}…",
+            f"The {field} has {len(value)} characters, the limit is {max_length}: {value[:_MAX_QUOTED_LENGTH]!r}…",
             fix=f"Shorten the {field}.",
         )
 

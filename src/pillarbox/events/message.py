@@ -85,21 +85,20 @@ class Message(NamedTuple):
 
 def to_headers(message: Message) -> list[tuple[str, str]]:
     """Return the headers that a publisher sends with the message. Fields that are None are left out."""
-    event_id, event_type, version, aggregate_type, aggregate_id, _, occurred_at, user_headers, content_type, _, _, _ = (
-        message
-    )
+    version = message.schema_version
     headers = [
-        (ID, event_id),
-        (TYPE, event_type),
+        (ID, message.event_id),
+        (TYPE, message.event_type),
         (VERSION, "1" if version == 1 else str(version)),
-        (OCCURRED_AT, format_utc(occurred_at)),
-        (CONTENT_TYPE, content_type),
+        (OCCURRED_AT, format_utc(message.occurred_at)),
+        (CONTENT_TYPE, message.content_type),
     ]
-    if aggregate_type is not None:
-        headers.append((AGGREGATE_TYPE, aggregate_type))
-    if aggregate_id is not None:
-        headers.append((AGGREGATE_ID, aggregate_id))
+    if message.aggregate_type is not None:
+        headers.append((AGGREGATE_TYPE, message.aggregate_type))
+    if message.aggregate_id is not None:
+        headers.append((AGGREGATE_ID, message.aggregate_id))
 
+    user_headers = message.headers
     if user_headers is not None:
         try:
             # msgspec is eight times faster than json, and with tracing enabled every event has headers.

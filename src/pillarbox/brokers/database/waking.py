@@ -219,7 +219,7 @@ def _select_ends(members: Sequence[GroupMember]) -> tuple[str, list[str]]:
 
 
 def _compare_ends(members: Sequence[GroupMember], rows: Sequence[tuple[Any, ...]]) -> None:
-    ends = {int(partition_id): end for kind, _, _, partition_id, end in rows if kind == "end"}
+    ends = {int(partition_id): end for kind, _consumer, _member, partition_id, end in rows if kind == "end"}
     for member in members:
         assignments = member.assignments.copy()
         changed = [

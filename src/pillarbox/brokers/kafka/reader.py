@@ -39,7 +39,11 @@ def readable_headers(message: Message) -> Headers:
     except (SystemError, UnicodeDecodeError):
         headers = repair_headers(message)
 
-    return _unpack_debezium_headers(headers) if headers and headers[-1][0] == PACKED else headers
+    if not headers:
+        return []
+
+    last_header_name, _ = headers[-1]
+    return _unpack_debezium_headers(headers) if last_header_name == PACKED else headers
 
 
 def _unpack_debezium_headers(headers: Headers) -> Headers:

@@ -25,6 +25,8 @@ _log = get_logger("pillarbox.brokers.nats")
 _PREFIX: Final = "nats "
 _MAX_REMEMBERED: Final = 100_000
 
+_HASH_LENGTH: Final = 32  # The hash is part of a stored ID, so this must never change.
+
 
 class Progress(NamedTuple):
     """The sequence numbers of a stream's oldest message, and of the first one that a durable may still need.
@@ -63,7 +65,7 @@ async def read_progress(api: JetStreamApi, durable: Durable) -> Progress | None:
         finished = before.state.last_seq
 
     may_be_new = stream.created is None or stream.created <= info.created
-    identity = sha256(f"{durable.stream} {stream.created}".encode()).hexdigest()[:32]
+    identity = sha256(f"{durable.stream} {stream.created}".encode()).hexdigest()[:_HASH_LENGTH]
     return Progress(
         log=_PREFIX + identity, first_stored=stream.state.first_seq, first_needed=finished + 1, may_be_new=may_be_new
     )

@@ -23,10 +23,10 @@ def read_subscriptions(
 
 async def _read_report(api: JetStreamApi, names: list[str], consumers: KnownConsumers) -> SubscriptionReport:
     async def find_streams(*subjects: str) -> set[str]:
-        found: set[str] = set()
+        stream_names: set[str] = set()
         for subject in subjects:
-            found.update(await api.stream_names(subject))
-        return found
+            stream_names.update(await api.stream_names(subject))
+        return stream_names
 
     # A routing key adds tokens to the destination's subject.
     streams = {name: await find_streams(name, f"{name}.>") for name in names}

@@ -32,6 +32,10 @@ _DELETE_RETRY_SECONDS: Final = 1.0
 MIN_RECEIVE_LIMIT: Final = 100
 """A consumer refuses a queue with a lower ``maxReceiveCount``, because restarts alone can reach that count."""
 
+_MAX_BASE_NAME_LENGTH: Final = 80 - len("--owner")  # SQS allows 80 characters in a queue's name.
+_HASH_LENGTH: Final = 12  # Existing queues have these names, so this must never change.
+_READABLE_LENGTH: Final = _MAX_BASE_NAME_LENGTH - len("-") - _HASH_LENGTH
+
 
 class Queue(NamedTuple):
     """A queue, and its attributes at the time when it was looked up."""
@@ -90,8 +94,9 @@ def owner_queue_name(source: str) -> str:
     ('orders_fifo--owner', 'orders_fifo-')
     """
     name = source.replace(".", "_")
-    if len(name) > 73 or source.endswith("_fifo"):
-        name = f"{name[:60]}-{sha256(source.encode()).hexdigest()[:12]}"
+    if len(name) > _MAX_BASE_NAME_LENGTH or source.endswith("_fifo"):
+        digest = sha256(source.encode()).hexdigest()
+        name = f"{name[:_READABLE_LENGTH]}-{digest[:_HASH_LENGTH]}"
     return f"{name}--owner"
 
 

@@ -279,7 +279,7 @@ def insert_holds(
 
 def _find_known(connection: Connection, consumer: str, event_ids: Sequence[str]) -> tuple[set[str], set[str], set[str]]:
     """Return the IDs that are parked, applied or erased, then only the erased ones, and then the unfinished ones."""
-    found: dict[str, set[str]] = {"known": set(), "erased": set(), "unfinished": set()}
+    ids_by_kind: dict[str, set[str]] = {"known": set(), "erased": set(), "unfinished": set()}
     for ids in chunked(event_ids, ROWS_PER_STATEMENT):
         id_list = placeholders(ids)
         sql = f"""
@@ -297,9 +297,9 @@ def _find_known(connection: Connection, consumer: str, event_ids: Sequence[str])
             LIMIT {3 * len(ids)}
         """
         for event_id, kind in execute(connection, sql, consumer, *ids, consumer, *ids, *ids):
-            found[kind].add(event_id)
+            ids_by_kind[kind].add(event_id)
 
-    return found["known"] | found["erased"], found["erased"], found["unfinished"]
+    return ids_by_kind["known"] | ids_by_kind["erased"], ids_by_kind["erased"], ids_by_kind["unfinished"]
 
 
 def find_erased(connection: Connection, event_ids: Sequence[str]) -> list[str]:
@@ -324,8 +324,12 @@ def _insert_events(
     payload_marker = "UNHEX(?)" if as_hex else "?"
     markers = ", ".join(payload_marker if column == "payload" else "?" for column in _COLUMN_TYPES)
 
+    def row_size(item: tuple[int, dict[str, Any]]) -> int:
+        _position, row = item
+        return _size_of(row)
+
     rows = [(position, _to_row(consumer, event, ascii_only, as_hex=as_hex)) for event, position in events]
-    for chunk in chunked_by_weight(rows, _EVENTS_PER_INSERT, lambda item: _size_of(item[1]), STATEMENT_BYTES):
+    for chunk in chunked_by_weight(rows, _EVENTS_PER_INSERT, row_size, STATEMENT_BYTES):
         values = []
         for position, row in chunk:
             failed_at = "NULL" if row["state"] == "HELD" else now
@@ -604,7 +608,7 @@ def read_first_events(
                 LIMIT 1
             ) AS head
         """
-        return {row[0]: row[1:] for row in execute(connection, sql, list(hashes), consumer)}
+        return {key_hash: head for key_hash, *head in execute(connection, sql, list(hashes), consumer)}
 
     positions = read_positions(connection, consumer, hashes, "ASC")
     rows: dict[int, Sequence[Any]] = {}
@@ -616,7 +620,7 @@ def read_first_events(
             WHERE p.consumer = ? AND ({matches})
             LIMIT {len(chunk)}
         """
-        rows |= {row[0]: row[1:] for row in execute(connection, sql, consumer)}
+        rows |= {key_hash: head for key_hash, *head in execute(connection, sql, consumer)}
 
     return rows
 

@@ -21,6 +21,9 @@ from pillarbox.db.schema import inbox_audit, sanitize_text
 
 _KEY_PREFIX: Final = "pause-"
 
+_HASH_LENGTH: Final = 32  # The hash is part of a stored ID, so this must never change.
+_MAX_OPERATOR_LENGTH: Final = 255  # the width of the column `acted_by`
+
 
 class Pause(NamedTuple):
     """A pause that the operator ``by`` has started, and that nobody has ended."""
@@ -38,7 +41,7 @@ class Pause(NamedTuple):
 
 def derive_key(consumer: str) -> str:
     """Return the ``action_id`` of the consumer's open entry. The name itself may be too long for that column."""
-    return _KEY_PREFIX + sha256(consumer.encode()).hexdigest()[:32]
+    return _KEY_PREFIX + sha256(consumer.encode()).hexdigest()[:_HASH_LENGTH]
 
 
 def begin(connection: Connection, consumer: str, *, by: str, reason: str) -> None:
@@ -48,7 +51,8 @@ def begin(connection: Connection, consumer: str, *, by: str, reason: str) -> Non
         VALUES (?, 'pause', 'open', {clock.now(connection)}, ?, ?, ?)
         {dialect_of(connection).on_conflict_ignore("action_id")}
     """
-    execute(connection, sql, derive_key(consumer), sanitize_text(by)[:255], consumer, sanitize_text(reason))
+    acted_by = sanitize_text(by)[:_MAX_OPERATOR_LENGTH]
+    execute(connection, sql, derive_key(consumer), acted_by, consumer, sanitize_text(reason))
 
 
 def end(connection: Connection, consumer: str, *, by: str, reason: str) -> bool:

@@ -23,6 +23,8 @@ CANCELED_IN_KEY: Final = "pillarbox.canceled"
 _IS_CANCELABLE: Final = "state IN ('SCHEDULED', 'CANCELED')"
 _WHERE_ROW: Final = f"WHERE partition_no = ? AND key_hash = ? AND id = ? AND destination_no = ? AND {_IS_CANCELABLE}"
 
+_MAX_QUOTED_LENGTH: Final = 80  # how many characters of a value an error message shows
+
 
 class CancelResult(StrEnum):
     """The result of canceling an event. In a condition, only ``CANCELED`` is true.
@@ -53,7 +55,7 @@ def cancel_scheduled(executor: Executor, dialect_name: str, event_id: UUID | str
         event_id = str(UUID(str(event_id)))
     except ValueError as error:
         fix = "Pass the `id` of the result of add()."
-        raise InvalidEventIdError(f"{str(event_id)[:80]!r} is not an event ID.", fix=fix) from error
+        raise InvalidEventIdError(f"{str(event_id)[:_MAX_QUOTED_LENGTH]!r} is not an event ID.", fix=fix) from error
 
     events = executor.fetch_all(
         "SELECT id, more_destinations, (SELECT mode FROM pillarbox_meta WHERE singleton = 1) FROM pillarbox_event"

@@ -43,6 +43,8 @@ else:  # task_backend.py has already reported a missing backport.
     from django_tasks import signals, task_backends
     from django_tasks.base import TaskContext, TaskError, TaskResultStatus
 
+_MAX_HOST_LENGTH = 50
+
 
 class TaskConsumer(Consumer):
     """A consumer that runs the tasks of one queue. Create it in an app's ``consumers.py``.
@@ -143,7 +145,7 @@ class TaskConsumer(Consumer):
 
         # Django counts the attempts by the list of workers. The workers of the earlier attempts are not stored.
         earlier_workers = [""] * (event.attempt - 1)
-        this_worker = f"{socket.gethostname()[:50]}:{os.getpid()}"
+        this_worker = f"{socket.gethostname()[:_MAX_HOST_LENGTH]}:{os.getpid()}"
         result = replace(
             create_result(task, event.id, call.args, call.kwargs, event.occurred_at),
             status=TaskResultStatus.RUNNING,

@@ -32,6 +32,9 @@ _MAX_REPLAY_ROWS: Final = 5_000
 _SEQUENCE_DIGITS: Final = 8
 _SAME_ACTION_WINDOW: Final = timedelta(minutes=1)
 
+_HASH_LENGTH: Final = 32  # The hash is part of a stored ID, so this must never change.
+_MAX_DETAIL_LENGTH: Final = 500
+
 
 @dataclass(frozen=True, slots=True)
 class AuditEntry:
@@ -62,7 +65,7 @@ class AuditEntry:
 
 def next_action_id(connection: Connection, subject: str) -> tuple[str, AuditEntry | None]:
     """Return the ID for the next action on this subject, and the previous action if there is one."""
-    prefix = hashlib.sha256(subject.encode()).hexdigest()[:32]
+    prefix = hashlib.sha256(subject.encode()).hexdigest()[:_HASH_LENGTH]
     previous = _read_last_action(connection, prefix)
     if previous:
         sequence_no = int(previous.action_id[-_SEQUENCE_DIGITS:]) + 1
@@ -87,7 +90,8 @@ def start_action(transactions: Transactions, action: Action) -> bool:
 def finish_action(connection: Connection, action_id: str, count: int, outcome: str, detail: str) -> None:
     table = choose_table(connection)
     statement = update(table).where(table.c.action_id == action_id)
-    connection.execute(statement.values(affected=count, outcome=outcome, detail=sanitize_text(detail[:500])))
+    stored_detail = sanitize_text(detail[:_MAX_DETAIL_LENGTH])
+    connection.execute(statement.values(affected=count, outcome=outcome, detail=stored_detail))
 
 
 def get_entry(connection: Connection, action_id: str) -> AuditEntry | None:

@@ -83,9 +83,9 @@ def _look_up_states(
     search: CombinedSearch, outboxes: Mapping[str, Sources], deliveries: Mapping[str, Sequence[DeliveryState]]
 ) -> dict[str, Sequence[DeliveryState]]:
     queries = {}
-    for name, found in deliveries.items():
-        if found:
-            event_ids = [delivery.event.event_id for delivery in found]
+    for name, outbox_deliveries in deliveries.items():
+        if outbox_deliveries:
+            event_ids = [delivery.event.event_id for delivery in outbox_deliveries]
             queries[name] = outboxes[name].consumer_states(event_ids)
 
     with_states: dict[str, Sequence[DeliveryState]] = {}

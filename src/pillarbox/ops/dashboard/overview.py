@@ -22,6 +22,8 @@ _CAUSES_BLOCKING_ONE_DESTINATION: Final = {
     "access-denied",
 }
 
+_MAX_DESTINATION_ROWS: Final = 50
+
 
 @dataclass(frozen=True, slots=True)
 class Graph:
@@ -231,7 +233,7 @@ def build_destination_rows(status: Status) -> list[DestinationRow]:
         rows.append(destination)
 
     # Waits are rounded down to 5 seconds, so that destinations with similar waits stay in alphabetical order.
-    return sorted(rows, key=lambda row: (-((row.oldest or 0) // 5), row.name))[:50]
+    return sorted(rows, key=lambda row: (-((row.oldest or 0) // 5), row.name))[:_MAX_DESTINATION_ROWS]
 
 
 def build_consumer_rows(inboxes: Sequence[InboxFacts], facts: Facts | None) -> list[ConsumerRow]:

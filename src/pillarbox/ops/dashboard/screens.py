@@ -61,8 +61,8 @@ def events(sources: Sources, query: Fields) -> Context:
     deliveries = result.value.deliveries if result.value else ()
     event_ids = [delivery.event.event_id for delivery in deliveries]
     lookups = _wait_for_results(sources.consumer_states(event_ids)) if deliveries else {}
-    states = [row for found in lookups.values() for row in found.value or ()]
-    complete = all(found.value is not None for found in lookups.values())
+    states = [row for lookup in lookups.values() for row in lookup.value or ()]
+    complete = all(lookup.value is not None for lookup in lookups.values())
 
     return {
         "result": result,

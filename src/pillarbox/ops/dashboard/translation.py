@@ -17,6 +17,8 @@ _PLACEHOLDER: Final = re.compile(r"\{(\w++)\}")
 # Matches `commands` and 'quoted names' in escaped HTML, in which &#39; is a single quote.
 _CODE_SPAN: Final = re.compile(r"`([^`]+)`|(?<![A-Za-z])&#39;(.{1,300}?)&#39;(?![A-Za-z])")
 
+_MAX_HEADER_LENGTH: Final = 200
+
 
 def preferred_language(accept_language: str) -> str:
     """Return the supported language that an Accept-Language header ranks highest.
@@ -26,7 +28,7 @@ def preferred_language(accept_language: str) -> str:
     """
     best_language = "en"
     best_weight = 0.0
-    for code, quality in _ACCEPTED_LANGUAGE.findall(accept_language[:200]):
+    for code, quality in _ACCEPTED_LANGUAGE.findall(accept_language[:_MAX_HEADER_LENGTH]):
         weight = float(quality or 1)
         if weight > best_weight:
             best_language = code.lower()

@@ -36,6 +36,8 @@ _FIXES_BY_ERROR_TEXT: Final = {
     "RecordTooLargeException": f"A large event blocks all others. Raise its topic's max.message.bytes. {_REGISTER_FIX}",
 }
 
+_MAX_QUOTED_LENGTH: Final = 80  # how many characters of a value an error message shows
+
 
 @dataclass(frozen=True, slots=True)
 class ConnectorStatus:
@@ -158,7 +160,9 @@ def _find_connector_problems(status: ConnectorStatus) -> Iterator[Problem]:
         yield Problem("not-reading", "The task is RUNNING, but its replication slot is not in use.", fix, fatal=False)
 
     if status.changed_settings:
-        differences = "; ".join(f"{key} should be {value[:80]}" for key, value in status.changed_settings.items())
+        differences = "; ".join(
+            f"{key} should be {value[:_MAX_QUOTED_LENGTH]}" for key, value in status.changed_settings.items()
+        )
         yield Problem("settings-changed", f"Records may differ or be missing: {differences}.", _SNAPSHOT_FIX)
 
     if not status.is_publisher:

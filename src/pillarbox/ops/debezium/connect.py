@@ -39,6 +39,8 @@ _POLL_INTERVAL: Final = 0.1
 _SERVICE_FILE: Final = "META-INF/services/org.apache.kafka.connect.transforms.Transformation"
 _BUILD_FIX: Final = "Install JDK 17 or newer, and pass the directory with Kafka's connect-api and jackson-core jars."
 
+_MAX_COMPILER_OUTPUT_LENGTH: Final = 500
+
 
 @dataclass(frozen=True, slots=True)
 class ConnectorState:
@@ -293,4 +295,4 @@ def _compile_plugin(libs: Path, class_directory: str) -> None:
         raise ConfigError(f"javac did not run: {error}.", fix=_BUILD_FIX) from error
 
     if result.returncode:
-        raise ConfigError(f"javac failed: {result.stderr[:500]}", fix=_BUILD_FIX)
+        raise ConfigError(f"javac failed: {result.stderr[:_MAX_COMPILER_OUTPUT_LENGTH]}", fix=_BUILD_FIX)

@@ -107,6 +107,8 @@ _SAFE_SETTINGS: Final = frozenset(
 _SAFE_PREFIXES: Final = ("snapshot.select.statement.overrides", "schema.history.internal.store.only.")
 _SAFE_SUFFIXES: Final = (".security.protocol", ".sasl.mechanism", ".bootstrap.servers", "store.location")
 
+_READABLE_LENGTH: Final = 35  # With its prefix and its hash, a name must not exceed 63 characters.
+
 
 @dataclass(frozen=True, slots=True)
 class ConnectorOptions:
@@ -134,7 +136,7 @@ def connector_name(table: CapturedTable, url: URL, name: str | None = None) -> s
     if name is None:
         # One Kafka Connect cluster may serve several database servers, so the name includes a hash of the location.
         location = f"{url.host}:{url.port}/{table.database}.{table.schema}.{table.name}"
-        readable = re.sub(r"[^a-z0-9]", "_", table.database.lower())[:35]  # The limit is 63 characters.
+        readable = re.sub(r"[^a-z0-9]", "_", table.database.lower())[:_READABLE_LENGTH]
         return f"pillarbox_debezium_{readable}_{zlib.crc32(location.encode()):08x}"
 
     if not _VALID_NAME.fullmatch(name):

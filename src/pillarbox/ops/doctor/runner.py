@@ -96,6 +96,9 @@ _PRODUCER_CHECKS: Final = (
 
 _TIMEOUTS: Final = Timeouts(connect=REQUEST_TIMEOUT, statement=REQUEST_TIMEOUT, lock=1)
 
+_MAX_QUOTED_LENGTH: Final = 80  # how many characters of a value an error message shows
+_MAX_ERROR_LENGTH: Final = 300
+
 
 def examine(config: Config, options: Options | None = None) -> Report:
     """Run the doctor's checks against an outbox and its broker.
@@ -151,7 +154,9 @@ def _select_checks(only: Sequence[str]) -> list[Check]:
     names = [check.name for check in CHECKS]
     requested = {name.lower() for name in only}
     if unknown := sorted(requested.difference(names)):
-        raise ConfigError(f"Unknown check {unknown[0][:80]!r}.", fix=f"Choose one of: {', '.join(names)}.")
+        raise ConfigError(
+            f"Unknown check {unknown[0][:_MAX_QUOTED_LENGTH]!r}.", fix=f"Choose one of: {', '.join(names)}."
+        )
 
     return [check for check in CHECKS if not requested or check.name in requested]
 
@@ -174,7 +179,8 @@ def _run_check(check: Check, context: CheckContext) -> Result | Skipped:
         raise  # Invalid arguments affect every check.
     except Exception as error:  # An unsupported server can crash a check, but the other checks must still run.
         log.debug("the check %s raised an error", check.name, exc_info=True)
-        crash = CheckCrashedError(f"The check {check.name} raised {type(error).__name__}: {str(error)[:300]}")
+        message = str(error)[:_MAX_ERROR_LENGTH]
+        crash = CheckCrashedError(f"The check {check.name} raised {type(error).__name__}: {message}")
         evidence.append(context.failures.record(crash).evidence)
 
     evidence = evidence or [Evidence(Verdict.UNKNOWN, "there is no data to check")]

@@ -57,12 +57,12 @@ class Failures:
         Raises:
             FailureNotFoundError: The event has not failed, or it was deleted (PB-050).
         """
-        found = []
+        matches = []
         for transactions, consumer in self.owners:
             details = transactions.read(partial(failure_groups.read_details, event_id=event_id, consumer=consumer))
             if details:
-                found.append(details)
+                matches.append(details)
 
-        if not found:
+        if not matches:
             raise FailureNotFoundError(f"No failed event has the ID {event_id!r}.")
-        return found
+        return matches

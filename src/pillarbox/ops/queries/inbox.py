@@ -101,9 +101,10 @@ def resolve_producer_id(connection: Connection, event_id: str) -> str:
 
     for table in (inbox_parked, inbox_event):
         ids = select(table.c.event_id).where(table.c.consumer.in_(consumers)).order_by(table.c.event_id)
-        found: str | None = connection.scalar(ids.where(table.c.event_id.between(event_id, f"{event_id}~g")).limit(1))
-        if found:
-            return found
+        is_in_range = table.c.event_id.between(event_id, f"{event_id}~g")
+        stored_id: str | None = connection.scalar(ids.where(is_in_range).limit(1))
+        if stored_id:
+            return stored_id
     return event_id
 
 

@@ -152,10 +152,10 @@ class ConsumerSnapshot:
 
     @classmethod
     def of(cls, consumer: str, rows: Iterable[ConsumerFailureRow]) -> ConsumerSnapshot:
-        found = {row.event_id: (row.state == "DEAD", row.error_at) for row in rows}
-        last_failed_at = max((at for _, at in found.values() if at), default=None)
-        was_dead = [int(is_dead) for is_dead, _ in found.values()]
-        return cls(consumer, event_ids=list(found), was_dead=was_dead, last_failed_at=last_failed_at)
+        failures = {row.event_id: (row.state == "DEAD", row.error_at) for row in rows}
+        last_failed_at = max((at for _, at in failures.values() if at), default=None)
+        was_dead = [int(is_dead) for is_dead, _ in failures.values()]
+        return cls(consumer, event_ids=list(failures), was_dead=was_dead, last_failed_at=last_failed_at)
 
     def __len__(self) -> int:
         return len(self.event_ids)

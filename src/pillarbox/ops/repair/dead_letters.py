@@ -256,7 +256,7 @@ class DeadLetters:
 
 def _make_plan(failures: Failures, action: Action, letters: DeadLetter | Iterable[DeadLetter]) -> Plan:
     """Plan the action for exactly these dead letters. Their events may also have failed elsewhere."""
-    selected = [*letters] if isinstance(letters, Iterable) else [letters]
+    selected = list(letters) if isinstance(letters, Iterable) else [letters]
     for letter in selected:
         _check_dead_letter(letter)
 

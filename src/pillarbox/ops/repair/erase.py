@@ -99,8 +99,8 @@ class Erasure:
 
         row_ids = transactions.read(partial(events.row_ids_between, since=None))
         deliveries = []
-        for _, found in events.scan_oldest_first(transactions, row_ids, read_window):
-            deliveries += [delivery for delivery in found if self._is_exact_match(delivery.event)]
+        for _, candidates in events.scan_oldest_first(transactions, row_ids, read_window):
+            deliveries += [delivery for delivery in candidates if self._is_exact_match(delivery.event)]
 
         unsent = sorted({delivery.event for delivery in deliveries if delivery.state not in _FINAL_STATES})
         if unsent:
@@ -122,21 +122,21 @@ class Erasure:
             destinations=destinations,
         )
 
-    def erase_outbox(self, transactions: Transactions, found: AggregateEvents) -> None:
+    def erase_outbox(self, transactions: Transactions, aggregate: AggregateEvents) -> None:
         """Erase the events from the outbox's tables, one batch per transaction."""
         repair_sql.check_operator_name(self.by)
         action = self._new_action()
         transactions.write(partial(action.record, count=0))
-        for batch in chunked(found.events, _BATCH_SIZE):
+        for batch in chunked(aggregate.events, _BATCH_SIZE):
             transactions.write(partial(self._erase_events, batch=batch, action=action))
 
         # This also covers the events that a pruner has archived since the search.
-        for event_ids in chunked(sorted(found.event_ids), _BATCH_SIZE):
+        for event_ids in chunked(sorted(aggregate.event_ids), _BATCH_SIZE):
             transactions.write(partial(_erase_archived, event_ids=event_ids))
 
-        transactions.write(partial(action.record, count=len(found.archived_ids)))
-        if found.event_ids:
-            transactions.write(partial(_erase_audit_texts, table=outbox_audit, event_ids=found.event_ids))
+        transactions.write(partial(action.record, count=len(aggregate.archived_ids)))
+        if aggregate.event_ids:
+            transactions.write(partial(_erase_audit_texts, table=outbox_audit, event_ids=aggregate.event_ids))
 
     def find_parked(self, transactions: Transactions, event_ids: Collection[str] = ()) -> list[tuple[str, str]]:
         """Return the consumer and ID of each parked event that belongs to the aggregate or has one of these IDs.

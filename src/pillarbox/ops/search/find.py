@@ -27,6 +27,8 @@ from pillarbox.ops.queries.failures import Failures
 TimeOrAge = datetime | timedelta
 """A timezone-aware time, or a duration before the database's current time."""
 
+_MAX_QUOTED_LENGTH = 80  # how many characters of a value an error message shows
+
 
 @dataclass(frozen=True, slots=True)
 class Position:
@@ -47,7 +49,10 @@ class Position:
         """
         number = text.removeprefix("key-")
         if not re.fullmatch("[0-9]{1,18}", number):
-            raise ConfigError(f"Cannot continue a search at {text[:80]!r}.", fix="Copy the previous search's position.")
+            raise ConfigError(
+                f"Cannot continue a search at {text[:_MAX_QUOTED_LENGTH]!r}.",
+                fix="Copy the previous search's position.",
+            )
         return cls(int(number), in_key=number != text)
 
 
@@ -85,7 +90,7 @@ def parse_event_id(text: str) -> str:
     try:
         return str(UUID(text.strip()))
     except ValueError as error:
-        raise InvalidEventIdError(f"{text[:80]!r} is not an event ID.") from error
+        raise InvalidEventIdError(f"{text[:_MAX_QUOTED_LENGTH]!r} is not an event ID.") from error
 
 
 def resolve_time(transactions: Transactions, time_or_age: TimeOrAge) -> datetime:
@@ -185,11 +190,11 @@ class _Search:
                 return
 
     def _read_time_of(self, row_id: int) -> datetime | None:
-        found = self._transactions.read(partial(events.read_first_event_from, row_id=row_id))
-        if found is None:
+        first_event = self._transactions.read(partial(events.read_first_event_from, row_id=row_id))
+        if first_event is None:
             return None
 
-        _, recorded_at = found
+        _, recorded_at = first_event
         return recorded_at
 
 
@@ -280,4 +285,6 @@ def _check_storable(criteria: EventFilter) -> None:
     texts = [value for value in astuple(criteria) if isinstance(value, str)]
     for text in texts:
         if "\0" in text or text.encode(errors="replace").decode() != text:
-            raise ConfigError(f"Cannot search for {text[:80]!r}.", fix="Use valid UTF-8 text without NUL characters.")
+            raise ConfigError(
+                f"Cannot search for {text[:_MAX_QUOTED_LENGTH]!r}.", fix="Use valid UTF-8 text without NUL characters."
+            )

@@ -97,19 +97,23 @@ _MYSQL_HANDLER_LOCK_WAITS: Final = (
     " WHERE p.db = DATABASE() AND r.trx_rows_modified > 0",
 )
 
+_MAX_BLOCKERS: Final = 5
+_MAX_BLOCKING_SQL_LENGTH: Final = 500
+_MAX_WAITING_SQL_LENGTH: Final = 200
+
 
 def find_handler_blockers(connection: Connection) -> list[BlockingSession]:
     """Return up to five sessions that block handlers and are not blocked themselves, oldest first. Empty on SQLite."""
     blockers = _find(connection, _POSTGRES_HANDLER_BLOCKERS, _MYSQL_HANDLER_LOCK_WAITS)
     blockers = [blocker for blocker in blockers if blocker.seconds >= MIN_LOCK_SECONDS and blocker.session is not None]
-    return sorted(blockers, key=lambda blocker: -blocker.seconds)[:5]
+    return sorted(blockers, key=lambda blocker: -blocker.seconds)[:_MAX_BLOCKERS]
 
 
 def find_blocking_sessions(connection: Connection) -> list[BlockingSession]:
     """Return up to five sessions that block others and are not blocked themselves, oldest first. Empty on SQLite."""
     blockers = _find(connection, _POSTGRES_BLOCKERS, _MYSQL_LOCK_WAITS)
     blockers = [blocker for blocker in blockers if blocker.seconds >= MIN_LOCK_SECONDS or blocker.session is None]
-    return sorted(blockers, key=lambda blocker: -blocker.seconds)[:5]
+    return sorted(blockers, key=lambda blocker: -blocker.seconds)[:_MAX_BLOCKERS]
 
 
 def _find(connection: Connection, postgres_query: str, mysql_lock_waits: Sequence[str]) -> list[BlockingSession]:
@@ -138,14 +142,14 @@ def _find_on_mysql(connection: Connection, lock_waits: Sequence[str]) -> list[Bl
 
     # The sessions that wait for a table lock. If no blocker is found, one of them is reported, without a session ID.
     table_waiters = {}
-    for session_id, _, seconds, sql, state, same_database in sessions:
+    for session_id, _user, seconds, sql, state, same_database in sessions:
         uses_outbox = same_database and _names_outbox_table(sql or "")
         if uses_outbox and state and state.startswith("Waiting") and state.endswith(" lock"):
             table_waiters[session_id] = BlockingSession(
                 session=None,
                 user="",
                 seconds=float(seconds),
-                statement=f"{state}: {_flatten(sql)[:200]}",
+                statement=f"{state}: {_flatten(sql)[:_MAX_WAITING_SQL_LENGTH]}",
                 kill_statement="SHOW FULL PROCESSLIST;",
             )
 
@@ -155,9 +159,9 @@ def _find_on_mysql(connection: Connection, lock_waits: Sequence[str]) -> list[Bl
     last_statements = dict(_fetch_if_available(connection, _MYSQL_LAST_STATEMENTS)) if blocker_ids else {}
 
     blockers = []
-    for session_id, user, seconds, sql, _, _ in sessions:
+    for session_id, user, seconds, sql, _state, _same_database in sessions:
         if session_id in blocker_ids:
-            statement = _flatten(sql or last_statements.get(session_id) or "")[:500]
+            statement = _flatten(sql or last_statements.get(session_id) or "")[:_MAX_BLOCKING_SQL_LENGTH]
             blockers.append(
                 BlockingSession(
                     session=session_id,

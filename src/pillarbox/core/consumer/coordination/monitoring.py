@@ -70,9 +70,10 @@ class Instruments:
     def _apply_in_span(self, events: Sequence[DecodedEvent], apply: Callable[[], BatchResult]) -> BatchResult:
         from pillarbox.core.tracing.spans import mark_failed, start_process_span
 
-        # `calls` has (handler, received event) pairs. The span uses only the ID, source and headers, which are
-        # the same in every pair.
-        received = [event.calls[0][1] for event in events]
+        # The span uses only the ID, source and headers, which are the same in all calls for an event.
+        first_calls = [event.calls[0] for event in events]
+        received = [received_event for _handler, received_event in first_calls]
+
         with start_process_span(self.broker_scheme, self.consumer, received) as span:
             results = apply()
             outcomes = results.values() if isinstance(results, dict) else [results]

@@ -44,6 +44,8 @@ _CUT_OFF: Final = "pillarboxCutOff"
 
 _KEPT_FIRST: Final = RESERVED_HEADERS | cloudevents.RESERVED | {ORIGINAL_ID, DEAD_LETTER_OF, UNPARSED_AT}
 
+_MAX_QUOTED_LENGTH: Final = 50  # how many characters of a value an error message shows
+
 
 class ForeignMessage(msgspec.Struct, frozen=True):
     """A message that Pillarbox did not publish, as the function of `Consumer.message_parser` receives it.
@@ -263,7 +265,7 @@ def _limit_size(incoming: IncomingMessage) -> IncomingMessage:
             headers[name] = incoming.headers[name]
             room -= sizes[name]
         else:
-            removed.append(f"the header {name[:50]!a} ({sizes[name]:,} bytes)")
+            removed.append(f"the header {name[:_MAX_QUOTED_LENGTH]!a} ({sizes[name]:,} bytes)")
 
     headers[_CUT_OFF] = ", ".join(removed[:3]) or "the original headers and key"
     if len(removed) > 3:

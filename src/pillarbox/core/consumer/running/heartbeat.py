@@ -41,6 +41,9 @@ _OFFER_DELAY_SECONDS: Final = 1.0  # how long after one process the others may r
 
 T = TypeVar("T")
 
+_MAX_HOST_LENGTH: Final = 80  # The 100 characters of `instance` also hold a process ID and a random part.
+_MAX_DESCRIPTION_LENGTH: Final = 300
+
 
 @contextmanager
 def send_heartbeats(runtime: ConsumerContext, *, offers_workers: bool = False) -> Iterator[None]:
@@ -138,10 +141,11 @@ class _Sampler:
         self._minutes = {start: counts for start, counts in self._minutes.items() if first <= start <= minute}
 
     def _find_longest(self, now: float, *, atomic_only: bool) -> heartbeats.RunningHandler | None:
-        for attempt, since in sorted(self._running_since.items(), key=lambda item: item[1]):
+        for attempt, since in sorted(self._running_since.items(), key=lambda item: item[1]):  # oldest first
             incoming = self._state.running[attempt]
             if not atomic_only or self._runtime.handlers.mode_of(incoming).atomic:
-                return heartbeats.RunningHandler(sanitize_error(str(incoming))[:300], incoming.source, now - since)
+                description = sanitize_error(str(incoming))[:_MAX_DESCRIPTION_LENGTH]
+                return heartbeats.RunningHandler(description, incoming.source, now - since)
         return None
 
     def report(self, now: float, *, stopped: bool = False) -> heartbeats.Report:
@@ -212,7 +216,7 @@ class _Entry:
     def __init__(self, runtime: ConsumerContext, *, offers_workers: bool) -> None:
         self.runtime = runtime
         self.sampler = _Sampler(runtime, time.monotonic(), offers_workers=offers_workers)
-        self.instance = f"{socket.gethostname()[:80]}-{os.getpid()}-{secrets.token_hex(3)}"
+        self.instance = f"{socket.gethostname()[:_MAX_HOST_LENGTH]}-{os.getpid()}-{secrets.token_hex(3)}"
         self.started = threading.Event()
         self.stopped = threading.Event()
         self.is_stopping = False

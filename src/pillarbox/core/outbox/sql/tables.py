@@ -25,6 +25,8 @@ from pillarbox.events.partitions import HASH_NAME
 
 _PACKET_TOO_LARGE = 1153  # MySQL's ER_NET_PACKET_TOO_LARGE
 
+_MAX_QUOTED_LENGTH = 40  # how many characters of a value an error message shows
+
 
 class TableInfo(NamedTuple):
     """Information about an outbox's tables, read once per engine.
@@ -47,7 +49,7 @@ class TableInfo(NamedTuple):
         for row in rows:
             for value in (*row.message, row.more_destinations):
                 if isinstance(value, str) and value and max(value) > "\uffff":
-                    raise _charset_error(repr(value[:40]))
+                    raise _charset_error(repr(value[:_MAX_QUOTED_LENGTH]))
 
 
 def inspect_tables(connection: Connection, naming: Naming) -> TableInfo:

@@ -81,9 +81,11 @@ def elect(candidates: Sequence[Candidate]) -> set[str]:
             elected.append(publishing[0])
         else:
             others.sort(key=lambda relay: relay.host == first.host)  # Other hosts come first.
-            elected += [first, *others[:1]]
-    else:
-        elected += in_line[:1]
+            elected.append(first)
+            if others:
+                elected.append(others[0])
+    elif in_line:
+        elected.append(in_line[0])
 
     return {relay.relay_id for relay in elected}
 

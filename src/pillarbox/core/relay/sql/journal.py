@@ -102,7 +102,8 @@ class Journal:
         # `decision.sent_parked` lists deliveries that were sent from `pillarbox_parked`. `decision.parked` lists
         # deliveries that were not sent and now belong in that table.
         if len(decision.sent) + len(decision.sent_parked) != len(sent):  # Not every delivery was sent.
-            sent_keys = {row.key for row in decision.sent} | {row.key for row in decision.sent_parked}
+            sent_keys = {row.key for row in decision.sent}
+            sent_keys.update(row.key for row in decision.sent_parked)
             dead_keys = {row.key for row in decision.parked if row.state == "DEAD"}
             sent = [delivery for delivery in batch.deliveries if delivery.key in sent_keys]
             dead = [delivery for delivery in batch.deliveries if delivery.key in dead_keys]

@@ -15,6 +15,9 @@ Role = Literal["standalone", "embedded", "standby"]
 
 _REGISTRATION_RETENTION: Final = 86_400.0  # Seconds for which an expired registration is kept.
 
+_VERSION_COLUMN_WIDTH: Final = 64
+_HOST_COLUMN_WIDTH: Final = 255
+
 
 @dataclass(slots=True)
 class Registration:
@@ -60,7 +63,8 @@ class Registration:
             f" VALUES (:relay, {dialect.now_plus(f'{seconds:f}')}, {seconds * 1000:.0f}, :role, :wants,"
             f" :version, :host, {dialect.now})"
         )
-        connection.execute(text(sql), self._role_parameters() | {"version": self.version[:64], "host": self.host[:255]})
+        process = {"version": self.version[:_VERSION_COLUMN_WIDTH], "host": self.host[:_HOST_COLUMN_WIDTH]}
+        connection.execute(text(sql), self._role_parameters() | process)
 
     def _role_parameters(self) -> dict[str, Any]:
         return {"relay": self.relay_id, "role": self.role, "wants": self.role != "standby"}

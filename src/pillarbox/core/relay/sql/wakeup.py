@@ -230,7 +230,9 @@ class ClientSideIdCheck:
         self._cursor.execute(self._sql)
         if hasattr(self._cursor, "pgresult"):  # psycopg starts at the first result, and psycopg2 has only the last.
             self._cursor.nextset()
-        return int(self._cursor.fetchall()[0][0])
+
+        [(max_id,)] = self._cursor.fetchall()
+        return int(max_id)
 
 
 class ServerSideIdCheck:
@@ -246,9 +248,11 @@ class ServerSideIdCheck:
         self._cursor = cursor
         self._naming = naming
         self._found_at = -math.inf
+
         cursor.execute("SET SESSION TRANSACTION ISOLATION LEVEL READ UNCOMMITTED")
         cursor.execute(naming(_SELECT_MAX_ID))
-        self._max_id = int(cursor.fetchall()[0][0])
+        [(max_id,)] = cursor.fetchall()
+        self._max_id = int(max_id)
 
     def wait(self, slowdown: float) -> bool:
         interval = min(_server_interval(time.monotonic() - self._found_at) * slowdown, _MAX_INTERVAL)

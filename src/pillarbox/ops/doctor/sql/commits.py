@@ -42,6 +42,8 @@ _BUSINESS_TABLES: Final = (
     f" ORDER BY n_tup_ins + n_tup_upd DESC LIMIT {_MAX_TABLES + 1}"
 )
 
+_MAX_DECODED_BYTES: Final = 500
+
 
 class AggregateComparison(NamedTuple):
     """How the rows of one aggregate type relate to their newest events.
@@ -263,15 +265,16 @@ def _read_entries(connection: Connection, position: BinlogPosition) -> Iterator[
 
 def _show_events(connection: Connection, start: BinlogPosition, skip: int, limit: int) -> list[_BinlogEntry]:
     sql = f"SHOW BINLOG EVENTS IN :file FROM {start.offset:d} LIMIT {skip:d}, {limit:d}"
+    rows = connection.execute(text(sql), {"file": start.file})
     return [
         _BinlogEntry(BinlogPosition(start.file, offset), _decode(event_type), _decode(info))
-        for _, offset, event_type, _, _, info in connection.execute(text(sql), {"file": start.file})
+        for _file, offset, event_type, _server_id, _end_offset, info in rows
     ]
 
 
 def _decode(value: bytes | str | None) -> str:
     if isinstance(value, bytes):
-        return value[:500].decode(errors="replace")
+        return value[:_MAX_DECODED_BYTES].decode(errors="replace")
     return value or ""
 
 

@@ -125,7 +125,7 @@ def reconcile(
 
             with partial_path.open("wb") as file:
                 results = _classify_all(store, expected, systems, rows_read, collector.gaps)
-                found, benign, first_examples = _write_results(results, file, examples)
+                discrepancy_counts, benign, first_examples = _write_results(results, file, examples)
             partial_path.replace(output_path)
 
         checked = [
@@ -137,7 +137,7 @@ def reconcile(
             since=since,
             until=until,
             read=dict(rows_read),
-            found=found,
+            found=discrepancy_counts,
             benign=benign,
             examples=first_examples,
             gaps=tuple(collector.gaps),
@@ -262,5 +262,5 @@ def _write_results(
         if counts[result.kind] <= max_examples:
             examples.append(result)
 
-    found = {kind: counts[kind] for kind in DiscrepancyKind if kind in counts}
-    return found, dict(benign), tuple(examples)
+    discrepancy_counts = {kind: counts[kind] for kind in DiscrepancyKind if kind in counts}
+    return discrepancy_counts, dict(benign), tuple(examples)

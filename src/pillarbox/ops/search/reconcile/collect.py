@@ -298,10 +298,10 @@ class Collector:
             with record_failure(f"inbox {database.name}", self.gaps):
                 consumers = self._read_inbox(database, sample_ids)
                 has_inbox.append(consumers is not None)
-                for name, found in (consumers or {}).items():
-                    records[name].event_types |= found.event_types
-                    records[name].heartbeats += found.heartbeats
-                    if found.uses_outbox:
+                for name, in_this_inbox in (consumers or {}).items():
+                    records[name].event_types |= in_this_inbox.event_types
+                    records[name].heartbeats += in_this_inbox.heartbeats
+                    if in_this_inbox.uses_outbox:
                         records[name].uses_outbox = True
                     databases_by_consumer.setdefault(name, []).append(database)
 

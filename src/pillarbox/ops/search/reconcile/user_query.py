@@ -28,6 +28,8 @@ _READ_ONLY_MODE: Final = {
     SQLITE: (["PRAGMA query_only = 1"], "PRAGMA query_only = 0"),
 }
 
+_MAX_QUOTED_LENGTH: Final = 200  # how many characters of a value an error message shows
+
 
 def stream_event_ids(connection: Connection, sql: str, since: datetime, on_batch: Callable[[list[str]], None]) -> None:
     """Pass the query's first column to `on_batch` in batches. The query may use the parameter `:since`, in UTC.
@@ -48,7 +50,7 @@ def stream_event_ids(connection: Connection, sql: str, since: datetime, on_batch
             raise
 
         message = " ".join(str(getattr(error, "orig", error)).split())
-        raise InvalidQueryError(f"The query {sql[:200]!r} failed: {message}") from error
+        raise InvalidQueryError(f"The query {sql[:_MAX_QUOTED_LENGTH]!r} failed: {message}") from error
 
 
 def _normalize_event_id(value: object) -> str:

@@ -120,7 +120,8 @@ def collect_facts(systems: Systems, event_id: str) -> TraceFacts:
         broker = outbox.broker
         with record_failure(outbox.name, gaps):
             facts = outbox.transactions.read(partial(_read_outbox, name=outbox.name, event_id=event_id))
-            has_searched_outbox |= facts.has_outbox
+            if facts.has_outbox:
+                has_searched_outbox = True
             facts = replace(facts, has_outbox=has_searched_outbox)
         if facts.outbox or facts.archived_at:
             break

@@ -6,7 +6,6 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from datetime import datetime
-from itertools import groupby
 from typing import Final
 
 from pillarbox.ops.queries.snapshot import LATE_SECONDS, Facts, Finding, RelayFacts
@@ -53,8 +52,12 @@ def check_reported_errors(facts: Facts) -> Iterator[Finding]:
     if facts.mode == "debezium":  # A relay that still runs is idle, so its errors delay no event.
         return
 
-    # `facts.relays[0]` is the most recently active relay. The state "refused" means that the database denied access.
-    reporting_relays = facts.active_relays() or [relay for relay in facts.relays[:1] if relay.state == "refused"]
+    reporting_relays = facts.active_relays()
+    if not reporting_relays and facts.relays:
+        last_active = facts.relays[0]
+        if last_active.state == "refused":  # The database denied access.
+            reporting_relays = [last_active]
+
     relays_by_cause: dict[str, list[RelayFacts]] = defaultdict(list)
     for relay in reporting_relays:
         if relay.state == "wrong-broker":
@@ -142,17 +145,18 @@ def check_missing_relays(facts: Facts) -> Iterator[Finding]:
     if len(unresponsive) == len(active):
         # A relay that stops normally deletes its registration. An expired registration therefore shows when
         # publishing stopped only if no other relay has taken over its partitions since then.
-        last_owner = [relay for relay in facts.relays if relay.partitions][:1]
-        expired = [
-            f"the lease of relay {relay.relay_id} expired at {relay.alive_until:%F %T} UTC" for relay in last_owner
-        ]
+        last_owner = next((relay for relay in facts.relays if relay.partitions), None)
+        expired = []
+        if last_owner is not None:
+            expired.append(f"the lease of relay {last_owner.relay_id} expired at {last_owner.alive_until:%F %T} UTC")
+
         if last_run and not active:
             seconds = facts.age(last_run.ended_at)
             interval = last_run.interval
             evidence.append(f"a run is scheduled every {age(interval)}, but the last one ended {age(seconds)} ago")
 
         if not since and last_owner:
-            since = last_owner[0].alive_until
+            since = last_owner.alive_until
 
         needs_relay = last_run or late_partitions or facts.count("READY", "RETRY")
         finding = Finding(
@@ -311,10 +315,16 @@ def format_ranges(numbers: Iterable[int]) -> str:
     >>> format_ranges([0, 1, 2, 7])
     '0-2, 7'
     """
+    runs: list[list[int]] = []
+    previous = None
+    for number in numbers:
+        if previous != number - 1:
+            runs.append([])
+        runs[-1].append(number)
+        previous = number
+
     ranges = []
-    # Consecutive numbers have the same distance from their index.
-    for _, pairs in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0]):
-        run = [number for _, number in pairs]
+    for run in runs:
         if len(run) > 1:
             ranges.append(f"{run[0]}-{run[-1]}")
         else:
