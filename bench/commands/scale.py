@@ -89,7 +89,7 @@ def open_broker(setup: Setup) -> Iterator[Broker]:
 
 
 def measure_setup(setup: Setup, counts: Sequence[int], options: argparse.Namespace) -> list[dict[str, float]]:
-    """Add processes to a running service. Return the rate and the database connections for each number of them."""
+    """Add processes to a running service. Return the rate, CPU use and connections for each number of them."""
     steps = []
     with (
         open_broker(setup) as broker,
@@ -101,8 +101,9 @@ def measure_setup(setup: Setup, counts: Sequence[int], options: argparse.Namespa
             service.wait_for("SELECT NOT EXISTS (SELECT FROM pillarbox_ready)")
             service.wait_for(f"SELECT count(DISTINCT process) >= {count} FROM effect")
             time.sleep(KAFKA_REBALANCE_SECONDS if setup.broker == "kafka" else REBALANCE_SECONDS)
-            rate = measure_rate(service, options.seconds, options.sleep)
-            steps.append({"rate": rate, "connections": service.count_connections()})
+
+            rate, cpu = measure_rate_and_cpu(service, options.seconds, options.sleep)
+            steps.append({"rate": rate, "cpu": cpu, "connections": service.count_connections()})
             ideal = ideal_rate(count, options)
             log_progress(f"{setup.label}, {count} processes: {steps[-1]}, {rate / ideal:.2f} of the ideal rate")
 
@@ -125,26 +126,31 @@ def ideal_rate(processes: int, options: argparse.Namespace) -> float:
     return float(min(WORKERS * processes, options.keys) / options.sleep)
 
 
-def measure_rate(service: StockService, seconds: float, sleep: float) -> float:
-    """Return the events per second. A handler counts with the part of its sleep that is inside the period.
+def measure_rate_and_cpu(service: StockService, seconds: float, sleep: float) -> tuple[float, float]:
+    """Return the events per second, and the CPU utilization of the whole machine (0 to 1).
 
-    The handlers of a process end at almost the same time, so a count of whole events would vary in large steps.
+    A handler counts with the part of its sleep that is inside the period. The handlers of a process end at almost the
+    same time, so a count of whole events would vary in large steps.
     """
     start = time.monotonic()
-    time.sleep(seconds + sleep + COMMIT_SECONDS)  # The last handlers commit after the period.
+    cpu = machine.busy(seconds)
+    time.sleep(sleep + COMMIT_SECONDS)  # The last handlers commit after the period.
+
     sql = "SELECT sum(greatest(0, least(ended_at, :end) - greatest(ended_at - :sleep, :start))) / :sleep FROM effect"
     events: float = service.query(sql, start=start, end=start + seconds, sleep=sleep)
-    return round(events / seconds, 1)
+    return round(events / seconds, 1), cpu
 
 
 def headings(summary: Summary) -> Row:
     counts = summary["processes"]
-    return "Events/s, by processes", *map(str, counts), f"Connections of {counts[-1]}"
+    return "Events/s, by processes", *map(str, counts), f"CPU with {counts[-1]}", f"Connections of {counts[-1]}"
 
 
 def rows(summary: Summary) -> Iterator[Row]:
     for name, steps in summary["results"].items():
-        yield SETUPS[name].label, *(f"{step['rate']:.1f}" for step in steps), str(steps[-1]["connections"])
+        rates = [f"{step['rate']:.1f}" for step in steps]
+        largest = steps[-1]
+        yield SETUPS[name].label, *rates, f"{largest['cpu']:.0%}", str(largest["connections"])
 
 
 def format_table(summary: Summary) -> str:
