@@ -55,7 +55,7 @@ def test_each_worker_runs_a_relay_and_releases_its_leases_at_shutdown(
     subprocess.run(python("pillarbox --app shop:box init"), check=True, timeout=60, **options)
     with (
         listening() as (socket, address),
-        process(python(f"{server}{socket} --workers {workers} shop:box"), pass_fds=[socket], **options) as serving,
+        process(python(f"{server}{socket} --workers {workers} shop:app"), pass_fds=[socket], **options) as serving,
         httpx.Client(timeout=90, trust_env=False, headers={"Connection": "close"}) as client,
     ):
         for _ in range(20):
