@@ -26,7 +26,7 @@ RESTART_SECONDS = 15
 APPLICATION = """
 from pillarbox import Consumer, Received
 
-consumer = Consumer("stock", database={database!r}, broker={broker!r}, sources=[{source!r}])
+consumer = Consumer({name!r}, database={database!r}, broker={broker!r}, sources=[{source!r}])
 
 @consumer.on("order.created")
 def reserve(event: Received):
@@ -40,8 +40,10 @@ def reserve(event: Received):
 def test_bursts_and_rolling_restarts_raise_no_finding(pipeline: Pipeline, cli: Cli) -> None:
     shop, done = pipeline.shop, threading.Event()
     broker = with_api(shop.broker) if shop.broker.startswith("amqp") else shop.broker
+    # All tests share one Kafka cluster. Another test's consumer must not join this group, because `status` reports it.
+    name = f"stock-{pipeline.source}" if shop.broker.startswith("kafka") else "stock"
     (cli.folder / "shop.py").write_text(
-        APPLICATION.format(database=shop.database, broker=broker, source=pipeline.source)
+        APPLICATION.format(name=name, database=shop.database, broker=broker, source=pipeline.source)
     )
     commands = [("relay",), ("consume", "shop:consumer")] * 2
 
