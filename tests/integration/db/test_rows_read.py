@@ -17,9 +17,10 @@ from pillarbox import install
 from pillarbox.cli.app import SECTIONS
 from pillarbox.core.retention.archive import create_archive
 from pillarbox.db.connections.engines import Timeouts, create_own_engine
+from pillarbox.db.queries.event_rows import find_queued_ids
 from tests.support.cli.fixtures import inline as inline
 from tests.support.cli.processes import Inline
-from tests.support.rows_read.history import PARKED_EVENTS, SIZE, History
+from tests.support.rows_read.history import BACKLOG_START, LAST_ROW_ID, PARKED_EVENTS, SIZE, STATES, History
 from tests.support.rows_read.meter import Meter, count_rows
 from tests.support.rows_read.scenario import Scenario
 
@@ -173,6 +174,25 @@ def test_every_statement_reads_a_bounded_number_of_rows(
     commands = {name for section in SECTIONS.values() for name in section}
     assert commands - scenario.commands == set(OMITTED_COMMANDS), "run each new command in the scenario"
     assert meter.largest["core.inbox.parking:read_usage"].rows > MAX_ROWS, "the meter has missed a known scan"
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+@pytest.mark.parametrize("statistics", ["current", pytest.param("outdated", marks=pytest.mark.long)])
+def test_checking_scattered_events_for_pruning_reads_a_bounded_number_of_rows(engine: Engine, statistics: str) -> None:
+    """The scenario prunes neighboring events, which form one range of IDs. Here, each event is a separate range."""
+    with engine.connect() as connection:
+        History(connection).fill(update_statistics=statistics == "current")
+    ids = range(1, LAST_ROW_ID, 500)
+    sent_ids = range(1, BACKLOG_START, len(STATES))
+    own_engine = create_own_engine(engine.url)
+
+    with count_rows(engine) as meter, own_engine.connect() as connection:
+        queued_ids = find_queued_ids(connection, ids, partitions=16)
+    own_engine.dispose()
+
+    assert queued_ids == set(ids) - set(sent_ids)
+    assert meter.largest["db.queries.event_rows:find_queued_ids"].rows <= MAX_ROWS
 
 
 def test_each_exception_names_a_function() -> None:

@@ -278,7 +278,11 @@ class Dialect(ABC):
             partitions: The number of partitions of the outbox.
             states: The states to look for in ``pillarbox_parked``, as comma-separated SQL literals.
         """
-        ids = "(" + " OR ".join(f"id BETWEEN {first:d} AND {last:d}" for first, last in id_ranges) + ")"
+        # MySQL and MariaDB treat BETWEEN 7 AND 7 as an equality. They estimate many equalities from statistics (see
+        # eq_range_index_dive_limit), and scan the table if those are outdated. A half-open range prevents that.
+        conditions = [f"(id >= {first:d} AND id < {last + 1:d})" for first, last in id_ranges]
+        ids = "(" + " OR ".join(conditions) + ")"
+
         partition_nos = ",".join(map(str, range(partitions)))
         ready = f"SELECT id FROM pillarbox_ready{self.force_index()} WHERE"
         parked = f"SELECT id FROM pillarbox_parked{self.force_index('pillarbox_parked_state')} WHERE"

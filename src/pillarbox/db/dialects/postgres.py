@@ -122,20 +122,41 @@ class PostgresDialect(Dialect):
         The query searches each partition of ``pillarbox_ready``, and then the invalid partition numbers below and above
         them. ``states`` is a SQL list of the states to look for in ``pillarbox_parked``.
         """
-        # With ranges combined by OR, PostgreSQL would scan and filter. With a join, each range is an index lookup.
-        rows = ",".join(f"({first:d}::bigint,{last:d}::bigint)" for first, last in id_ranges)
-        ranges = f"(VALUES {rows}) AS s(low, high)"
-
+        ranges = ",".join(f"({first:d}::bigint,{last:d}::bigint)" for first, last in id_ranges)
         lowest_id, _ = id_ranges[0]
         _, highest_id = id_ranges[-1]
-        ready = f"SELECT id FROM pillarbox_ready WHERE id BETWEEN {lowest_id:d} AND {highest_id:d}"
-        return (
-            f"SELECT r.id FROM {ranges}, generate_series(0, {partitions - 1:d}) AS p(no), pillarbox_ready r"
-            " WHERE r.partition_no = p.no::smallint AND r.id BETWEEN s.low AND s.high"
-            f" UNION ALL {ready} AND partition_no < 0 UNION ALL {ready} AND partition_no >= {partitions:d}"
-            f" UNION ALL SELECT k.id FROM {ranges}, unnest(ARRAY[{states}]) AS t(state), pillarbox_parked k"
-            " WHERE k.state = t.state AND k.id BETWEEN s.low AND s.high"
-        )
+
+        # OFFSET 0 keeps each subquery a separate index lookup. With a plain join, or with ranges combined by OR, the
+        # planner may read a whole table and compare each row with each range.
+        return f"""
+            SELECT ready.id
+            FROM (VALUES {ranges}) AS ranges(low, high)
+            CROSS JOIN generate_series(0, {partitions - 1:d}) AS partitions(number)
+            CROSS JOIN LATERAL (
+                SELECT id
+                FROM pillarbox_ready
+                WHERE partition_no = partitions.number::smallint AND id BETWEEN ranges.low AND ranges.high
+                OFFSET 0
+            ) AS ready
+            UNION ALL
+            SELECT id
+            FROM pillarbox_ready
+            WHERE partition_no < 0 AND id BETWEEN {lowest_id:d} AND {highest_id:d}
+            UNION ALL
+            SELECT id
+            FROM pillarbox_ready
+            WHERE partition_no >= {partitions:d} AND id BETWEEN {lowest_id:d} AND {highest_id:d}
+            UNION ALL
+            SELECT parked.id
+            FROM (VALUES {ranges}) AS ranges(low, high)
+            CROSS JOIN unnest(ARRAY[{states}]) AS states(name)
+            CROSS JOIN LATERAL (
+                SELECT id
+                FROM pillarbox_parked
+                WHERE state = states.name AND id BETWEEN ranges.low AND ranges.high
+                OFFSET 0
+            ) AS parked
+        """
 
     def delete_inbox_records(self, connection: Connection, consumer: str, event_ids: Sequence[str], before: str) -> int:
         # The subquery hides the array's length. For a long array, PostgreSQL may read all of the consumer's records.
