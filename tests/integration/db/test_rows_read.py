@@ -17,6 +17,7 @@ from pillarbox import install
 from pillarbox.cli.app import SECTIONS
 from pillarbox.core.retention.archive import create_archive
 from pillarbox.db.connections.engines import Timeouts, create_own_engine
+from pillarbox.db.dialects import dialect_of
 from pillarbox.db.queries.event_rows import find_queued_ids
 from tests.support.cli.fixtures import inline as inline
 from tests.support.cli.processes import Inline
@@ -193,6 +194,23 @@ def test_checking_scattered_events_for_pruning_reads_a_bounded_number_of_rows(en
 
     assert queued_ids == set(ids) - set(sent_ids)
     assert meter.largest["db.queries.event_rows:find_queued_ids"].rows <= MAX_ROWS
+
+
+@pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
+def test_pruning_looks_up_parked_rows_by_id_when_another_index_seems_as_cheap(engine: Engine) -> None:
+    """This test reads the plan, because the meter cannot see the entries that PostgreSQL skips within one state."""
+    with engine.connect() as connection:
+        # Both indexes of an empty table have the same cost, and the planner then prefers the newer one.
+        connection.exec_driver_sql("REINDEX INDEX CONCURRENTLY pillarbox_parked_due")
+        connection.exec_driver_sql("ANALYZE pillarbox_parked")
+    own_engine = create_own_engine(engine.url)
+
+    with own_engine.connect() as connection:
+        sql = dialect_of(connection).select_queued_ids([(1, 1), (100, 100)], partitions=16, states="'HELD'")
+        plan = "\n".join(connection.exec_driver_sql(f"EXPLAIN {sql}").scalars())
+    own_engine.dispose()
+
+    assert "pillarbox_parked_state" in plan
 
 
 def test_each_exception_names_a_function() -> None:

@@ -128,6 +128,7 @@ class PostgresDialect(Dialect):
 
         # OFFSET 0 keeps each subquery a separate index lookup. With a plain join, or with ranges combined by OR, the
         # planner may read a whole table and compare each row with each range.
+        # ORDER BY selects the index (state, id). If the table looks empty, the index of due times can seem as cheap.
         return f"""
             SELECT ready.id
             FROM (VALUES {ranges}) AS ranges(low, high)
@@ -154,6 +155,7 @@ class PostgresDialect(Dialect):
                 SELECT id
                 FROM pillarbox_parked
                 WHERE state = states.name AND id BETWEEN ranges.low AND ranges.high
+                ORDER BY id
                 OFFSET 0
             ) AS parked
         """
