@@ -37,7 +37,11 @@ def running_wine(prefix: Path) -> Iterator[dict[str, str]]:
 def run_in_wine(command: list[str], environment: dict[str, str], log: Path, *, seconds: float = 300) -> None:
     """Run a command in the checkout. Its streams are pipes, because Python cannot use a Linux file as one."""
     script = 'set -o pipefail; cd "$0"; true | "$@" 2>&1 | cat'
-    run(["bash", "-c", script, ROOT, *command], log, seconds=seconds, env=environment)
+
+    # Debian's Wine does not reserve the fixed addresses that Windows needs. If Linux happens to place the heap on one
+    # of them, the process fails to start with "failed to map the shared user data".
+    fixed_addresses = ["setarch", "--addr-no-randomize"]
+    run([*fixed_addresses, "bash", "-c", script, ROOT, *command], log, seconds=seconds, env=environment)
 
 
 def install_prefix() -> Path:
