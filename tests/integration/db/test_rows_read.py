@@ -161,7 +161,13 @@ def test_every_statement_reads_a_bounded_number_of_rows(
     for constant, value in WINDOWS.items():
         monkeypatch.setattr(f"pillarbox.{constant}", value)
     monkeypatch.setattr("pillarbox.core.retention.policy._MAX_BACKOFF", 0.0)  # Pruning would wait for a busy machine.
-    if statistics == "outdated" and getattr(engine.dialect, "is_mariadb", False):
+
+    is_mariadb = getattr(engine.dialect, "is_mariadb", False)
+    if is_mariadb and (engine.dialect.server_version_info or ()) >= (11,):
+        parked_rows = (len(STATES) - 1) * SIZE
+        counted_twice = Allowance(2 * parked_rows + MAX_ROWS, "MariaDB 11 also looks up each row in a temporary table")
+        monkeypatch.setitem(EXCEPTIONS, "ops.repair.prune_preview:preview", counted_twice)
+    if is_mariadb and statistics == "outdated":
         all_records = Allowance(4 * SIZE + MAX_ROWS, "MariaDB needs statistics to skip from one consumer to the next")
         monkeypatch.setitem(EXCEPTIONS, "ops.queries.inbox:list_consumers_with_records", all_records)
 
