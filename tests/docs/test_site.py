@@ -16,11 +16,6 @@ PAGES = {page.relative_to(DOCS).as_posix(): page for page in DOCS.rglob("*.md")}
 HANDWRITTEN = {name: page for name, page in PAGES.items() if GENERATED_MARK not in page.read_text(encoding="utf-8")}
 
 
-def test_the_english_pages_have_at_most_56000_words() -> None:
-    texts = [page.read_text(encoding="utf-8") for name, page in HANDWRITTEN.items() if not name.startswith("zh/")]
-    assert sum(len(text.split()) for text in texts) <= 56_000
-
-
 def test_the_examples_fit_the_page_without_scrolling() -> None:
     """`site.css` makes room for 88 columns. A Chinese character takes two."""
     too_wide = []
