@@ -321,7 +321,7 @@ class Store(Protocol):
     def open_transactions(self) -> frozenset[str] | None:
         """Return an identifier for each open transaction that may have added events. None if they cannot be listed.
 
-        In a multi-primary cluster, return `pillarbox.core.relay.watermark.ON_OTHER_NODES`.
+        If the server cannot show all of them, return `pillarbox.core.relay.watermark.HIDDEN_TRANSACTIONS`.
         """
 
     def count_isolated_attempt(self, lease: Lease, key: DeliveryKey, parked: bool) -> int:

@@ -13,7 +13,7 @@ A transaction with a lower row ID can commit after one with a higher ID. The wat
 3. When all of those transactions have ended, the candidate is safe: no row with a lower ID can still commit.
 4. Read once more from the old watermark. If no rows remain up to the candidate, the candidate becomes the watermark.
 
-In a multi-primary cluster, step 2 is impossible, so the watermark never advances.
+While the server hides its transactions, step 2 is impossible, so the watermark does not advance.
 """
 
 from __future__ import annotations
@@ -28,8 +28,12 @@ log = get_logger("pillarbox.relay")
 TRANSACTION_LIST_DELAY: Final = 0.25
 """Seconds between steps 1 and 2. MySQL's list of open transactions can be 0.1 seconds old."""
 
-ON_OTHER_NODES: Final = frozenset({"transactions on other nodes"})
-"""The list of open transactions in a multi-primary cluster, where another node may commit a low row ID at any time."""
+HIDDEN_TRANSACTIONS: Final = frozenset({"hidden transactions"})
+"""Replaces the list of open transactions if the server cannot show all of them, whatever the user's privileges.
+
+A node of a multi-primary cluster never shows the other nodes' transactions. MySQL 9.7 shows none while a statement
+contains an emoji. A hidden transaction may commit a low row ID at any time, so ``late_commit`` does not apply.
+"""
 
 
 class WatermarkTracker:
@@ -82,12 +86,13 @@ class WatermarkTracker:
 
     def _transactions_have_ended(self, now: float) -> bool:
         transactions = self._list_transactions()
-        if transactions == ON_OTHER_NODES:
-            return False
         if transactions is None:
             return now - self._listed_at >= self._late_commit
 
         self._listed_at = now
+        if transactions == HIDDEN_TRANSACTIONS:
+            return False
+
         if self._blocking_transactions is not None:
             transactions &= self._blocking_transactions
         self._blocking_transactions = transactions

@@ -18,7 +18,7 @@ from sqlalchemy import URL, Connection, Engine, exc
 from pillarbox.db import modes
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.connections.engines import BEGIN_OPTION
-from pillarbox.db.errors import require_sqlite_file, translate_error
+from pillarbox.db.errors import cannot_list_sessions, require_sqlite_file, translate_error
 from pillarbox.db.inspection import Capabilities, check_schema, detect_capabilities, is_inbox_only
 from pillarbox.db.migrations.revision import refuse_outdated_tables
 from pillarbox.db.naming import naming_of
@@ -220,7 +220,18 @@ class CheckedDatabase:
         privilege = "pg_read_all_stats" if self.dialect == "postgresql" else "PROCESS ON *.*"
         if not self.query(server.can_see_other_sessions, privilege=privilege):
             raise CannotCheckError("this user cannot see other users' sessions", self.grant_statement(privilege))
-        return self.query(function, privilege=privilege)
+
+        def read_sessions(connection: Connection) -> T:
+            try:
+                return function(connection)
+            except exc.DBAPIError as error:
+                if not cannot_list_sessions(error):
+                    raise
+
+                reason = f"MySQL cannot list its sessions while a statement contains an emoji: {error.orig}"
+                raise CannotCheckError(reason, "Run this check again when that statement has ended.") from error
+
+        return self.query(read_sessions, privilege=privilege)
 
     @cached_property
     def capabilities(self) -> Capabilities:

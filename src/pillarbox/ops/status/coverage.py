@@ -34,6 +34,9 @@ def list_not_checked(facts: Facts) -> Iterator[str]:
     if facts.mode == "debezium":
         yield gettext("the Debezium connector (run `pillarbox debezium check`)")
 
+    if facts.locks is None or None in facts.handler_blockers.values():
+        yield gettext("database locks: MySQL cannot list its sessions while a statement contains an emoji (error 3854)")
+
     if facts.broker_problem:
         yield gettext("consumers on the broker: {reason}", reason=facts.broker_problem)
     elif names := _join(consumer.name for consumer in facts.consumers if not consumer.subscription):

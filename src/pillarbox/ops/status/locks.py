@@ -11,6 +11,7 @@ from typing import Any, Final
 from sqlalchemy import Connection, exc, text
 
 from pillarbox.db.dialects import MYSQL, POSTGRES, dialect_of
+from pillarbox.db.errors import cannot_list_sessions
 from pillarbox.ops.queries.snapshot import BlockingSession
 from pillarbox.support.text.logs import get_logger
 
@@ -102,26 +103,41 @@ _MAX_BLOCKING_SQL_LENGTH: Final = 500
 _MAX_WAITING_SQL_LENGTH: Final = 200
 
 
-def find_handler_blockers(connection: Connection) -> list[BlockingSession]:
-    """Return up to five sessions that block handlers and are not blocked themselves, oldest first. Empty on SQLite."""
+def find_handler_blockers(connection: Connection) -> list[BlockingSession] | None:
+    """Return the sessions that block handlers, in the same form as `find_blocking_sessions`."""
     blockers = _find(connection, _POSTGRES_HANDLER_BLOCKERS, _MYSQL_HANDLER_LOCK_WAITS)
+    if blockers is None:
+        return None
+
     blockers = [blocker for blocker in blockers if blocker.seconds >= MIN_LOCK_SECONDS and blocker.session is not None]
     return sorted(blockers, key=lambda blocker: -blocker.seconds)[:_MAX_BLOCKERS]
 
 
-def find_blocking_sessions(connection: Connection) -> list[BlockingSession]:
-    """Return up to five sessions that block others and are not blocked themselves, oldest first. Empty on SQLite."""
+def find_blocking_sessions(connection: Connection) -> list[BlockingSession] | None:
+    """Return up to five sessions that block others and are not blocked themselves, oldest first.
+
+    The result is empty on SQLite, and None if the server cannot list its sessions at the moment.
+    """
     blockers = _find(connection, _POSTGRES_BLOCKERS, _MYSQL_LOCK_WAITS)
+    if blockers is None:
+        return None
+
     blockers = [blocker for blocker in blockers if blocker.seconds >= MIN_LOCK_SECONDS or blocker.session is None]
     return sorted(blockers, key=lambda blocker: -blocker.seconds)[:_MAX_BLOCKERS]
 
 
-def _find(connection: Connection, postgres_query: str, mysql_lock_waits: Sequence[str]) -> list[BlockingSession]:
+def _find(connection: Connection, postgres_query: str, mysql_lock_waits: Sequence[str]) -> list[BlockingSession] | None:
     if dialect_of(connection) is POSTGRES:
         return _find_on_postgres(connection, postgres_query)
-    if dialect_of(connection) is MYSQL:
+    if dialect_of(connection) is not MYSQL:
+        return []
+
+    try:
         return _find_on_mysql(connection, mysql_lock_waits)
-    return []
+    except exc.DBAPIError as error:
+        if cannot_list_sessions(error):
+            return None
+        raise
 
 
 def _find_on_postgres(connection: Connection, query: str) -> list[BlockingSession]:
@@ -195,7 +211,7 @@ def _fetch_if_available(connection: Connection, sql: str) -> Sequence[Any]:
     try:
         return connection.execute(text(sql)).all()
     except exc.DBAPIError as error:
-        if error.connection_invalidated:
+        if error.connection_invalidated or cannot_list_sessions(error):
             raise
         log.debug("cannot read a system view of locks: %s", error.orig)
         return []

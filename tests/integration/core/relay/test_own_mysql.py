@@ -6,22 +6,29 @@ The relay waits and then continues by itself. It loses no events and counts no a
 import os
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
-from sqlalchemy import create_engine
+from sqlalchemy import Engine, create_engine
 from sqlalchemy.exc import DBAPIError
 
 from pillarbox import Event, Outbox
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.inbox import deduplication_sql as inbox
+from pillarbox.core.relay.sql.store import SqlStore
+from pillarbox.core.relay.watermark import WatermarkTracker
 from pillarbox.core.retention.policy import RetentionPeriods
 from pillarbox.core.retention.pruner import Pruner, PruneSettings
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.migrations.install import install
 from services.own_mysql import OwnMySQL, own_mysql
 from services.process import ServiceError
+from services.versions import get_version
 from services.waiting import wait_until
+from tests.support.cli.fixtures import inline as inline
+from tests.support.cli.processes import Inline
 from tests.support.databases.revisions import add_next_revision
 from tests.support.outbox.pruning import run
 from tests.support.relay.prepared_transactions import prepared_transaction
@@ -209,3 +216,88 @@ def fill_tablespace(harness: RelayHarness, space: str) -> None:
 def insert_until_full(harness: RelayHarness, size: int) -> None:
     while True:
         harness.execute(f"INSERT INTO filler (f) VALUES (REPEAT('x', {size}))")
+
+
+# Statements with an emoji. They affect every client of the server, so these tests cannot use the shared one.
+
+
+@contextmanager
+def statement_with_emoji(engine: Engine) -> Iterator[None]:
+    """Keep a statement that contains an emoji running, by making it wait for a row lock."""
+    if get_version("mysql") in ("8.0", "8.4"):
+        pytest.skip("MySQL 8 can list such statements")
+
+    def update_comment() -> None:
+        with engine.begin() as connection:
+            connection.exec_driver_sql("UPDATE comment SET body = '\N{FIRE}'")
+
+    def is_list_unreadable() -> bool:
+        try:
+            with engine.connect() as connection:
+                connection.exec_driver_sql("SELECT id FROM information_schema.processlist").all()
+        except DBAPIError as error:
+            return "3854" in str(error.orig)
+        return False
+
+    with ThreadPoolExecutor() as pool, engine.connect() as blocker:
+        blocker.exec_driver_sql("CREATE TABLE comment (body TEXT) CHARACTER SET utf8mb4")
+        blocker.exec_driver_sql("INSERT INTO comment VALUES ('')")
+        update = pool.submit(update_comment)
+        wait_until(is_list_unreadable)
+        yield
+    update.result()
+
+
+def test_emoji_in_another_statement_is_no_outage_and_stops_the_watermark(harness: RelayHarness) -> None:
+    engine = create_own_engine(harness.url)
+    with closing(SqlStore(engine, relay_id="a", lease=60.0, host="here", version="1.2.3")) as store:
+        tracker = WatermarkTracker(store.open_transactions, late_commit=900.0)
+        tracker.propose({0: 7}, now=0.0)
+
+        with statement_with_emoji(harness.database.engine):
+            assert not tracker.take_safe(now=1000.0)
+
+        wait_until(lambda: tracker.take_safe(now=1001.0))
+    engine.dispose()
+
+
+def test_emoji_in_another_statement_leaves_status_healthy(
+    harness: RelayHarness, broker: MemoryPublisher, inline: Inline, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("DEBUG", logger="pillarbox")
+    with statement_with_emoji(harness.database.engine), running_relay(harness.url, broker, "a") as relay:
+        with harness.load():
+            wait_until(lambda: "3854" in caplog.text, 30, "the relay to list the transactions")
+        assert_all_published_in_order(harness, broker)
+        status = inline.run("status", "--database", harness.url)
+
+    assert relay.stats.database_errors == 0
+    assert status.code == 0, status.out
+
+
+def test_emoji_in_another_statement_makes_status_report_locks_as_not_checked(
+    server: OwnMySQL, harness: RelayHarness, inline: Inline
+) -> None:
+    with harness.database.engine.begin() as connection:
+        Outbox().add(connection, Event({}, type="t"), to="orders")
+
+    def read_not_checked() -> str:
+        return " ".join(inline.run("status", "--database", harness.url, "--json").json["not_checked"])
+
+    # `status` looks for locks only if an event is late.
+    server.execute("UPDATE pillarbox_event SET recorded_at = recorded_at - INTERVAL 1 MINUTE")
+    with statement_with_emoji(harness.database.engine):
+        assert "database locks" in read_not_checked()
+    assert "database locks" not in read_not_checked()
+
+
+@pytest.mark.parametrize("check", ["replicas", "small-transactions", "idle-locks"])
+def test_emoji_in_another_statement_makes_a_check_of_sessions_unknown(
+    harness: RelayHarness, inline: Inline, check: str
+) -> None:
+    with statement_with_emoji(harness.database.engine):
+        doctor = inline.run("doctor", "--database", harness.url, "--only", check)
+
+    assert doctor.code == 0, doctor.out
+    assert "1 unknown" in doctor.out
+    assert "3854" in doctor.out

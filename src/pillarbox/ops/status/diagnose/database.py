@@ -95,7 +95,7 @@ def _has_failed_outbox(facts: Facts) -> bool:
 
 def check_locks(facts: Facts) -> Iterator[Finding]:
     """Report each session that blocks the outbox, with its last statement."""
-    for lock in facts.locks:
+    for lock in facts.locks or ():
         if lock.session is None:
             title = gettext("An outbox table is locked")
             advice = gettext("This user cannot see which session holds the lock. Look it up in an SQL client.")
@@ -128,7 +128,7 @@ def check_handler_locks(facts: Facts) -> Iterator[Finding]:
         # The server may hide the age of another user's transaction, so the handlers' waiting time counts too.
         handlers = (beat.report.time_limited for beat in beats if beat.database == database)
         waited = max((handler.seconds for handler in handlers if handler), default=0.0)
-        for lock in locks:
+        for lock in locks or ():
             seconds = max(lock.seconds, waited)
             if seconds > GRACE_SECONDS:
                 yield Finding(
