@@ -109,7 +109,7 @@ def test_relay_that_resumes_after_its_lease_expired_is_fenced_and_rejoins(
         (taken_over,) = harness.rows("SELECT MAX(id), MAX(sent_at) FROM pillarbox_receipt")
         wait_until(lambda: harness.sent() > taken_over[0] / 2)
         a.process.send_signal(signal.SIGCONT)
-        a.wait_for("belong to another relay now")
+        a.wait_for("no longer belong to this relay")
         wait_until(lambda: history.shares("a", "b", "c"), 60, "joining again")
         load.stop()
         wait_until(lambda: harness.waiting() == 0, 30, "an empty outbox")
@@ -119,7 +119,7 @@ def test_relay_that_resumes_after_its_lease_expired_is_fenced_and_rejoins(
 
     assert find_violations(harness, in_topic(bootstrap_of(kafka_url), harness.destination)) == []
     assert all(len(owners) == 1 for owners in history.owners.values()), history.owners
-    assert reports[0]["partitions_lost"] == len(before)
+    assert reports[0]["revoked"] == len(before)
     assert [report["dead"] for report in reports] == [0, 0, 0]
     # The other relays release a share as soon as they see "a" again, which can be before "a" has looked up the owners.
     lines = re.findall(r"partitions ([\d, ]+) no longer have an owner", a.err)
@@ -132,7 +132,7 @@ def test_relay_that_resumes_after_its_lease_expired_is_fenced_and_rejoins(
 
 def _logged_losses(log: str) -> dict[int, tuple[int, int]]:
     """Parse the log into a mapping from each lost partition to the old and the new fencing token."""
-    pattern = r"partition (\d+) was lost: this relay had token (\d+), and [bc] now has token (\d+)"
+    pattern = r"partition (\d+) was taken over: this relay had token (\d+), and [bc] now has token (\d+)"
     return {int(number): (int(own), int(other)) for number, own, other in re.findall(pattern, log)}
 
 

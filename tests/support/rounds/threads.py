@@ -97,7 +97,7 @@ class ThreadRelay:
         return Counter(
             {
                 "takeover seen as crash": stats.crashes_seen,
-                "partition lost": stats.partitions_lost,
+                "partition lost": stats.revoked,
                 "event found below the watermark": stats.stragglers,
             }
         )

@@ -142,7 +142,8 @@ class RelayStats:
         retried: Deliveries scheduled for a retry.
         dead: Deliveries that became dead letters.
         unknown: Deliveries that were published, but that the broker neither confirmed nor rejected.
-        lost: Outcomes that were not recorded because another relay had taken over the partition.
+        fenced: Outcomes that were not recorded because the relay no longer owned the partition. These events stay in
+            the outbox.
         unrecorded: Outcomes that could not be recorded before the lease ended. These events are published again.
         came_due: How often retries or scheduled events of a partition became due and were queued. Events that were
             queued together count as one.
@@ -158,7 +159,8 @@ class RelayStats:
         partitions: The number of partitions that the relay owns now.
         acquired: Partitions acquired.
         released: Partitions released.
-        partitions_lost: Partitions lost to another relay.
+        revoked: Partitions that the relay stopped using without releasing them, for example after a takeover or a
+            switch to Debezium.
         crashes_seen: Partitions taken over from a relay that crashed with events in flight.
         pruned: Old events that this relay has deleted.
 
@@ -172,7 +174,7 @@ class RelayStats:
     retried: int = 0
     dead: int = 0
     unknown: int = 0
-    lost: int = 0
+    fenced: int = 0
     unrecorded: int = 0
     came_due: int = 0
     outages: int = 0
@@ -186,7 +188,7 @@ class RelayStats:
     partitions: int = 0
     acquired: int = 0
     released: int = 0
-    partitions_lost: int = 0
+    revoked: int = 0
     crashes_seen: int = 0
     pruned: int = 0
 

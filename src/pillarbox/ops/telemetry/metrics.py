@@ -26,7 +26,7 @@ RELAY_COUNTERS: Final[Mapping[str, tuple[str, str]]] = {
     "not_held": ("not_held", "Failed deliveries that did not hold later events, because keep_order is false"),
     "dead": ("dead_letters", "Deliveries that became dead letters"),
     "unknown": ("unconfirmed", "Deliveries that the broker neither confirmed nor rejected"),
-    "lost": ("fenced", "Outcomes that were not recorded, because another relay had taken over the partition"),
+    "fenced": ("fenced", "Outcomes that were not recorded, because the relay no longer owned the partition"),
     "unrecorded": ("unrecorded", "Outcomes that could not be recorded in time; these deliveries are published again"),
     "came_due": ("due_wakeups", "Times that scheduled events or retries of a partition became ready"),
     "outages": ("outages", "Outages of the broker or of a destination"),
@@ -37,7 +37,7 @@ RELAY_COUNTERS: Final[Mapping[str, tuple[str, str]]] = {
     "stragglers": ("below_watermark", "Times that a ready delivery was found below the low watermark"),
     "acquired": ("partitions_acquired", "Partitions acquired"),
     "released": ("partitions_released", "Partitions released"),
-    "partitions_lost": ("partitions_lost", "Partitions lost to another relay"),
+    "revoked": ("partitions_revoked", "Partitions that the relay stopped using without releasing them"),
     "crashes_seen": ("crash_recoveries", "Partitions taken over from a relay that crashed with deliveries in flight"),
     "pruned": ("pruned", "Events deleted by the relay's background pruner (retention.by_relay)"),
 }

@@ -59,7 +59,7 @@ def test_second_running_relay_with_the_same_id_exits_and_the_first_continues(
         harness.add("k")
         wait_until(lambda: harness.sent() == 1)
         assert first.stats.partitions == PARTITIONS
-        assert first.stats.partitions_lost == 0
+        assert first.stats.revoked == 0
 
 
 def test_relay_without_a_partition_exits_when_the_whole_outbox_is_empty(

@@ -108,6 +108,20 @@ def test_requeue_is_refused_and_keeps_the_receipt(database_url: str) -> None:
             assert [delivery.state for delivery in read_deliveries(connection, [sent[0].event])] == ["SENT"]
 
 
+def test_a_relay_reports_neither_a_loss_nor_another_relay_after_the_switch(
+    database_url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    with open_outbox_harness(database_url) as harness, harness.relay().running() as relay:
+        harness.add()
+        wait_until(lambda: relay.stats.sent == 1)
+        switch_to_debezium(harness.engine)
+        harness.add()
+        wait_until(lambda: "PB-103" in str(harness.sql("SELECT * FROM pillarbox_relay")))
+
+    assert "another relay" not in caplog.text
+    assert [name for name in relay.stats.as_dict() if "lost" in name] == []
+
+
 def test_a_running_relay_is_idle_until_the_switch_back(database_url: str, inline: Inline) -> None:
     with open_outbox_harness(database_url) as harness, harness.relay().running() as relay:
         harness.add()
