@@ -1,6 +1,7 @@
 """`pillarbox pause` and `resume`. `tests/crash/test_pause_with_restarts.py` tests them with real processes."""
 
 import logging
+import ssl
 import threading
 import time
 from collections.abc import Iterator
@@ -10,14 +11,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import Connection, Table, select, text, update
+from sqlalchemy import Connection, Table, make_url, select, text, update
+from sqlalchemy.ext.asyncio import create_async_engine
 
-from pillarbox import Received
+from pillarbox import Consumer, Received
 from pillarbox.core.consumer.running.heartbeat import _Sender
 from pillarbox.core.inbox import heartbeats, pauses
 from pillarbox.db.queries.audit_log import delete_old_entries
 from pillarbox.db.schema import inbox_audit, inbox_consumer
-from pillarbox.errors import DatabaseUnavailableError
+from pillarbox.errors import ConfigError, DatabaseUnavailableError
 from pillarbox.ops.status.wiring import collect_backlog
 from pillarbox.ops.telemetry.backlog import BacklogReading
 from pillarbox.ops.telemetry.metrics import _subscription_metrics
@@ -25,11 +27,13 @@ from pillarbox.support.config import Config
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness
 from pillarbox_lab.ports import free_port
 from services.access import unique
+from services.own_postgres import own_postgres
 from services.waiting import wait_until
 from tests.support.brokers.retention import delete_stored_messages
 from tests.support.cli.processes import Finished, Inline
 from tests.support.cli.shop import Shop, parked_event
 from tests.support.consumer.deployments import on_both_databases, open_harness
+from tests.support.databases.tls import certificates as certificates
 from tests.support.ops.doctor import DoctorHarness
 
 STOPPED = "handlers have stopped"
@@ -178,6 +182,42 @@ def test_a_starting_process_waits_until_it_has_read_the_pause_itself(
     finally:
         consumer.stop()
         thread.join(WAIT)
+
+
+@pytest.mark.services
+def test_an_asyncpg_consumer_with_an_ssl_context_is_refused_and_can_be_paused_after_the_remedy(
+    request: pytest.FixtureRequest, inline: Inline, certificates: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def handle(event: Received) -> None:
+        pass
+
+    def create_consumer(tls: ssl.SSLContext | str) -> Consumer:
+        url = make_url(server.url).set(drivername="postgresql+asyncpg", host="localhost")
+        consumer = harness.consumer("stock", database=create_async_engine(url, connect_args={"ssl": tls}))
+        consumer.on("thing.happened")(handle)
+        return consumer
+
+    ca_file = f"{certificates}/ca.pem"
+    files = {"ssl_cert_file": f"{certificates}/postgres.pem", "ssl_key_file": f"{certificates}/postgres.key"}
+    with (
+        own_postgres(ssl="on", **files) as server,
+        open_harness(request, server.url, "redis", is_async=False) as harness,
+    ):
+        service = Service(harness, inline, server.url)
+        refused = create_consumer(ssl.create_default_context(cafile=ca_file))
+        with pytest.raises(ConfigError, match=r'ssl="verify-full".*PGSSLROOTCERT'), refused.start():
+            pass
+
+        monkeypatch.setenv("PGSSLROOTCERT", ca_file)
+        consumer = create_consumer("verify-full")
+        with consumer.start():
+            assert STOPPED in service.pause().out
+            harness.send(*map(harness.message, range(10)))
+            assert service.pause().code == 0
+            assert consumer.stats.applied == 0
+
+            assert service.resume().code == 0
+            wait_until(lambda: consumer.stats.applied == 10, WAIT)
 
 
 def test_a_failed_read_does_not_end_a_pause(service: Service, caplog: pytest.LogCaptureFixture) -> None:

@@ -56,7 +56,7 @@ def test_an_out_of_range_lease_is_refused(lease: float) -> None:
     ("url", "message"),
     [
         ("nonsense", "cannot be parsed"),
-        ("oracle://host/db", "Relays and commands do not support the driver"),
+        ("oracle://host/db", "Relays, consumers and commands do not support the driver"),
         ("sqlite://", "in-memory"),
         ("sqlite:///:memory:", "in-memory"),
         ("kafka://host", "cannot be used"),

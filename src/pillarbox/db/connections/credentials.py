@@ -7,6 +7,7 @@ application's engine is consulted again for each new connection.
 
 from __future__ import annotations
 
+import inspect
 import ssl
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
@@ -72,7 +73,7 @@ def copy_credentials(engine: Engine, application_engine: Engine | AsyncEngine, o
     if source_engine.dialect.is_async and get_connect_arguments(source_engine) is None:
         raise ConfigError(
             "This AsyncEngine connects with an async_creator, which only async code can call.",
-            fix="Pass an Engine with a creator, or a URL.",
+            fix="Create the engine from a URL instead. For Cloud SQL, use the address of the Cloud SQL Auth Proxy.",
         )
 
     @event.listens_for(engine, "do_connect")
@@ -136,6 +137,11 @@ def _configure_open_connection(
 
 def _convert_asyncpg_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
     converted = {name: arguments[name] for name in ("host", "port", "user", "password") if name in arguments}
+    if inspect.iscoroutinefunction(converted.get("password")):
+        raise ConfigError(
+            "The AsyncEngine gets its password from an async function, which Pillarbox's own connections cannot call.",
+            fix="Define that function with `def`, or set the password in a do_connect listener.",
+        )
     if callable(converted.get("password")):
         converted["password"] = converted["password"]()
     if "database" in arguments:
@@ -153,10 +159,15 @@ def _convert_asyncpg_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
 
 def _convert_asyncpg_tls_options(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Convert asyncpg's TLS options to libpq's. Keep unknown ones, so they cause an error and are not ignored."""
-    if isinstance(arguments.get("ssl"), ssl.SSLContext) or "dsn" in arguments:
+    if isinstance(arguments.get("ssl"), ssl.SSLContext):
         raise ConfigError(
-            "The AsyncEngine has an SSLContext or a dsn, which asyncpg accepts but psycopg does not.",
-            fix="Give the relay an Engine or a URL with sslmode=verify-full&sslrootcert=FILE.",
+            "The AsyncEngine has an SSLContext. Pillarbox's own connections use psycopg, which does not accept one.",
+            fix='Pass ssl="verify-full" instead, and put the path of the CA file in the variable PGSSLROOTCERT.',
+        )
+    if "dsn" in arguments:
+        raise ConfigError(
+            "The AsyncEngine has a dsn, which Pillarbox's own connections cannot use.",
+            fix="Remove the dsn, and put the address and the credentials in the engine's URL.",
         )
 
     prefixes = ("ssl", "tls", "channel_binding", "gssencmode")

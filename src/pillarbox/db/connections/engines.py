@@ -177,7 +177,7 @@ def _with_sync_driver(url: str | URL) -> URL:
     if driver not in _SYNC_DRIVERS:
         suggestion = _DEFAULT_DRIVERS.get(parsed.get_backend_name(), "sqlite")
         raise InvalidUrlError(
-            f"Relays and commands do not support the driver {driver!r} of {mask_database_url(parsed)}.",
+            f"Relays, consumers and commands do not support the driver {driver!r} of {mask_database_url(parsed)}.",
             fix=f"Use {suggestion}://….",
         )
 

@@ -3,7 +3,8 @@
 The thread does not use the consumers' connections, so it keeps reporting while a handler is stuck. It only samples
 their state, so it adds no work for each event. It also looks for the holds and pauses of all consumers with one
 statement, so that an idle consumer needs no connection. For a consumer that is behind, it looks for processes with free
-workers (``scheduling/backlogs.py``). Without this thread, a consumer works, but notices no `pause` or `resume`.
+workers (``scheduling/backlogs.py``). Only this thread notices `pause` and `resume`, so a consumer does not start until
+this thread's connection has read its inbox (`read_pause`).
 """
 
 from __future__ import annotations
@@ -24,12 +25,19 @@ from sqlalchemy import Connection
 from pillarbox.core.consumer.coordination.context import WATCH_SECONDS, ConsumerContext
 from pillarbox.core.consumer.coordination.monitoring import LoopState, event_age
 from pillarbox.core.consumer.settings import FailurePolicy
+from pillarbox.core.consumer.transactions.own_schema import find_inbox_table
 from pillarbox.core.inbox import heartbeats, pauses
 from pillarbox.core.inbox.claims import find_holds_and_pauses
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.connections.sharing import Registry, SharedPool, database_key, shared_pool
 from pillarbox.db.schema import sanitize_error
-from pillarbox.errors import DatabaseBusyError, InvalidUrlError, PillarboxError
+from pillarbox.errors import (
+    DatabaseBusyError,
+    InvalidConsumerError,
+    InvalidUrlError,
+    PillarboxError,
+    TablesMissingError,
+)
 from pillarbox.support.process.background_work import create_thread
 from pillarbox.support.text.logs import get_logger
 
@@ -68,6 +76,40 @@ def send_heartbeats(runtime: ConsumerContext, *, offers_workers: bool = False) -
             entry.is_stopping = True
             sender.wakeup.set()
             entry.stopped.wait(_WAIT_SECONDS)
+
+
+def read_pause(runtime: ConsumerContext, inbox_table: str) -> pauses.Pause | None:
+    """Read the consumer's pause with the heartbeat thread's connection, which proves that it can notice a later one.
+
+    Args:
+        runtime: The consumer.
+        inbox_table: The result of `find_inbox_table` on a connection of the consumer's engine.
+
+    Raises:
+        InvalidConsumerError: The connection finds no inbox, or another one (PB-041).
+        PillarboxError: The connection cannot be opened or used.
+    """
+    try:
+        with shared_pool(runtime.database_for_probe()) as pool:
+            own_table = pool.run_periodic(find_inbox_table)
+            open_pauses = pool.run_periodic(pauses.read_open)
+    except TablesMissingError as error:
+        # This error advises `pillarbox init`, which would create a second inbox. So keep only its message.
+        raise _wrong_inbox_error(runtime.name, inbox_table, f"finds none: {error.message}") from None
+
+    if own_table != inbox_table:
+        raise _wrong_inbox_error(runtime.name, inbox_table, f"finds {own_table}.")
+
+    return open_pauses.get(runtime.name)
+
+
+def _wrong_inbox_error(consumer: str, inbox_table: str, problem: str) -> InvalidConsumerError:
+    return InvalidConsumerError(
+        f"The consumer {consumer!r} would not notice a pause. Its engine uses the inbox {inbox_table},"
+        f" but Pillarbox's own connection {problem}",
+        fix="Select the database, search_path and role in the URL, in connect_args or in Django's OPTIONS."
+        " Pillarbox's own connections run no `connect` listeners, and ignore PGOPTIONS.",
+    )
 
 
 def _describe(error: Exception) -> str:
