@@ -158,10 +158,10 @@ def test_the_outboxes_share_their_search_for_consumers(tmp_path: Path, monkeypat
     shards = [Shop.create(f"sqlite:///{tmp_path / name}.db", "") for name in "abcd"]
     for shard in shards:
         shard.add_events(1)
-    configs = [Config(database=shard.database) for shard in shards]
+    configs = {name: Config(database=shard.database) for name, shard in zip("abcd", shards, strict=True)}
 
     with ExitStack() as stack, patch.object(heartbeats, "read", wraps=heartbeats.read) as read:
-        for config in configs:
+        for config in configs.values():
             stack.enter_context(open_monitor(config, configured=configs)).status()
 
     assert read.call_count == 2 * len(shards)  # once for the shard itself, and once for all the others

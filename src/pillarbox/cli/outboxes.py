@@ -16,6 +16,7 @@ from pillarbox.errors import FailureNotFoundError, PillarboxError
 from pillarbox.support.process.concurrency import map_concurrently
 
 if TYPE_CHECKING:
+    from pillarbox.db.connections.credentials import Database
     from pillarbox.ops.repair.wiring import FailureDatabases
     from pillarbox.support.config import Config
 
@@ -42,16 +43,25 @@ def select_failures(context: CommandContext, consumer: str | None) -> dict[str, 
     from pillarbox.support.config.models import DEFAULT_OUTBOX
 
     outboxes = context.settings_by_outbox()
+    inboxes = list_separate_inboxes(context, consumer)
+
+    # With several outboxes, other processes of the application may run the same consumer in the other databases.
+    knows_all_inboxes = context.values["inbox"] or (inboxes and len(outboxes) == 1)
+    if consumer is not None and knows_all_inboxes:  # The outbox is not needed, and may be unavailable.
+        outboxes = {DEFAULT_OUTBOX: Config()}
+
+    return assign_inboxes(outboxes, inboxes)
+
+
+def list_separate_inboxes(context: CommandContext, consumer: str | None) -> list[Database]:
+    """Return the databases from `--inbox`, and those of the application's consumers unless an outbox is selected."""
     inboxes = list(context.values["inbox"] or ())
     if context.application and context.database is None and context.outbox is None:
         for name, defined in context.application.consumers().items():
             if consumer in (None, name):
                 inboxes.append(defined._runtime.database_for_probe())
 
-    if consumer is not None and inboxes:  # The outbox is not needed, and may be unavailable.
-        outboxes = {DEFAULT_OUTBOX: Config(database=inboxes[0])}
-
-    return assign_inboxes(outboxes, inboxes)
+    return inboxes
 
 
 def map_failures(

@@ -138,12 +138,10 @@ def erase(
     """
     from pillarbox.brokers.database import maintenance
     from pillarbox.db.connections.transactions import Transactions
-    from pillarbox.db.errors import require_sqlite_file
-    from pillarbox.db.inspection import check_schema
     from pillarbox.ops.repair.erase import Erasure
-    from pillarbox.support.config import Config
     from pillarbox.wiring.brokers import list_database_brokers
     from pillarbox.wiring.databases import open_engine, open_tables
+    from pillarbox.wiring.inboxes import identify_inboxes
 
     erasure = Erasure(aggregate_type, aggregate_id, by=by, reason=reason, cancel_unsent=cancel_unsent)
     configs = context.settings_by_outbox()
@@ -172,20 +170,14 @@ def erase(
         event_ids |= erase_in_broker(config, dry_run=True)
 
     with ExitStack() as stack:
-        databases = {config.database: config for config in configs.values()}
-        for url in inboxes or ():
-            databases[url] = Config(database=url)
+        opened = []
+        for database in identify_inboxes(configs, inboxes or ()):
+            if database.optional:
+                opened.append(Transactions(stack.enter_context(open_engine(database.config))))
+            else:
+                opened.append(stack.enter_context(open_tables(database.config, "inbox")))
 
-        inbox_by_url = {}
-        for database, config in databases.items():
-            engine = stack.enter_context(open_engine(config))
-            inbox_by_url[database] = Transactions(engine)
-
-        for url in inboxes or ():
-            require_sqlite_file(url)
-            inbox_by_url[url].read(lambda connection: check_schema(connection, "inbox"))
-
-        parked = {row for inbox in inbox_by_url.values() for row in erasure.find_parked(inbox, event_ids)}
+        parked = {row for inbox in opened for row in erasure.find_parked(inbox, event_ids)}
         event_ids |= {event_id for _, event_id in parked}
         if event_ids and not (dry_run or yes):
             confirm(context, f"Erase {counted(len(event_ids), 'event')} permanently?", "pass --yes to confirm")
@@ -197,9 +189,9 @@ def erase(
                 with open_tables(configs[name]) as transactions:
                     erasure.erase_outbox(transactions, aggregate)
                 erase_in_broker(configs[name], dry_run=False)
-            deleted = sum(erasure.erase_parked(inbox, event_ids) for inbox in inbox_by_url.values())
+            deleted = sum(erasure.erase_parked(inbox, event_ids) for inbox in opened)
 
-        effects = sum(erasure.erase_inbox(inbox, event_ids, dry_run=dry_run) for inbox in inbox_by_url.values())
+        effects = sum(erasure.erase_inbox(inbox, event_ids, dry_run=dry_run) for inbox in opened)
 
     unsent = sum((aggregate.unsent for aggregate in aggregates.values()), Counter[str]())
     canceled = unsent.pop("SCHEDULED", 0)

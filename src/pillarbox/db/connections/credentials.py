@@ -113,6 +113,24 @@ def resolve_credentials(engine: Engine, record: ConnectionPoolEntry) -> Any:
         if connection is not None:
             return connection
 
+    return _omit_url_arguments(engine, kwargs)
+
+
+def read_fixed_arguments(database: Database) -> dict[str, Any] | None:
+    """Return the connect arguments that are not in the URL, or None if a listener or a ``creator`` can change them."""
+    if isinstance(database, (str, URL)):
+        return {}
+
+    engine = database if isinstance(database, Engine) else database.sync_engine
+    arguments = get_connect_arguments(engine)
+    if arguments is None or get_connect_listeners(engine.dialect):
+        return None
+
+    _, kwargs = arguments
+    return _omit_url_arguments(engine, kwargs)
+
+
+def _omit_url_arguments(engine: Engine, kwargs: Mapping[str, Any]) -> dict[str, Any]:
     _, from_url = engine.dialect.create_connect_args(engine.url)
     return {name: value for name, value in kwargs.items() if name not in from_url or from_url[name] != value}
 

@@ -104,7 +104,7 @@ def create_own_engine(
         >>> create_own_engine("sqlite:///outbox.db").dialect.name
         'sqlite'
     """
-    url = _with_sync_driver(url_of(database))
+    url = with_sync_driver(url_of(database))
     timeouts = timeouts or Timeouts()
     if url.get_backend_name() != "sqlite":
         engine = _create_server_engine(database, url, pool_size, timeouts)
@@ -167,7 +167,8 @@ def with_default_driver(url: str | URL) -> URL:
     return parsed.set(drivername=_DEFAULT_DRIVERS.get(parsed.drivername, parsed.drivername))
 
 
-def _with_sync_driver(url: str | URL) -> URL:
+def with_sync_driver(url: str | URL) -> URL:
+    """Return the URL that Pillarbox's own connections use. Raise InvalidUrlError (PB-002) if there is none."""
     try:
         parsed = for_sync_driver(with_default_driver(url))
         driver = parsed.get_driver_name()
@@ -300,7 +301,7 @@ def sqlite_engine(url: str | URL, *, begin: str = "IMMEDIATE", busy_timeout: flo
         >>> with engine.begin() as connection:
         ...     _ = Outbox().add(connection, Event({"total": 42}, type="order.created"), to="orders")
     """
-    parsed = _with_sync_driver(url)
+    parsed = with_sync_driver(url)
     connect_args = {}
     if "timeout" not in parsed.query:
         connect_args["timeout"] = busy_timeout

@@ -34,11 +34,11 @@ def _select_revision(connection: Connection, part: Part, naming: Naming) -> int:
     return connection.scalar(text(f"SELECT MAX(revision) FROM {qualifier}{table}")) or 0
 
 
-def find_outdated_tables(connection: Connection, part: Part) -> OutdatedTables | None:
+def find_outdated_tables(connection: Connection, part: Part, database: str | None = None) -> OutdatedTables | None:
     """Describe the part if it is older than this release. Return None if it is current, newer or not installed.
 
     Newer tables are allowed, because the previous release keeps running during a deployment. `check_schema` reports
-    tables that are missing, or too new to be compatible.
+    tables that are missing, or too new to be compatible. `database` is the name to show, by default the masked URL.
     """
     naming = naming_of(connection)
     if not has_table(connection, REVISION_TABLES[part]):
@@ -51,12 +51,12 @@ def find_outdated_tables(connection: Connection, part: Part) -> OutdatedTables |
     if revision == 0:  # A migration would not help if the rows are only hidden.
         check_row_security(connection, [REVISION_TABLES[part]], naming, include_tables_with_policies=True)
 
-    url = mask_database_url(connection.engine.url)
-    description = f"The {part} in {url} has revision {revision}, but this release needs revision {needed}."
+    database = database or mask_database_url(connection.engine.url)
+    description = f"The {part} in {database} has revision {revision}, but this release needs revision {needed}."
     command = f"pillarbox init --part {part}"
     if naming.prefix and part == "outbox":
         command += f" --table-prefix {naming.prefix}"
-    return OutdatedTables(database=url, description=description, command=command)
+    return OutdatedTables(database=database, description=description, command=command)
 
 
 def refuse_outdated_tables(connection: Connection, part: Part) -> None:

@@ -82,22 +82,18 @@ def _find_deliveries(
 def _look_up_states(
     search: CombinedSearch, outboxes: Mapping[str, Sources], deliveries: Mapping[str, Sequence[DeliveryState]]
 ) -> dict[str, Sequence[DeliveryState]]:
-    queries = {}
-    for name, outbox_deliveries in deliveries.items():
-        if outbox_deliveries:
-            event_ids = [delivery.event.event_id for delivery in outbox_deliveries]
-            queries[name] = outboxes[name].consumer_states(event_ids)
+    """Ask each inbox once, for the events of all outboxes."""
+    event_ids = [delivery.event.event_id for matches in deliveries.values() for delivery in matches]
+    if not event_ids:
+        return {}
 
-    with_states: dict[str, Sequence[DeliveryState]] = {}
-    for name, by_inbox in queries.items():
-        answers = {inbox: query.result() for inbox, query in by_inbox.items()}
-        unanswered = {inbox: answer for inbox, answer in answers.items() if answer.value is None}
-        search.unanswered.update(unanswered)
+    sources = next(iter(outboxes.values()))  # The sources of each outbox include all inboxes.
+    answers = {inbox: query.result() for inbox, query in sources.consumer_states(event_ids).items()}
+    unanswered = {inbox: answer for inbox, answer in answers.items() if answer.value is None}
+    search.unanswered.update(unanswered)
 
-        states = [state for answer in answers.values() for state in answer.value or ()]
-        with_states[name] = add_consumer_states(deliveries[name], states, complete=not unanswered)
-
-    return with_states
+    states = [state for answer in answers.values() for state in answer.value or ()]
+    return {name: add_consumer_states(matches, states, complete=not unanswered) for name, matches in deliveries.items()}
 
 
 def _find_failures(search: CombinedSearch, outboxes: Mapping[str, Sources], term: str) -> None:

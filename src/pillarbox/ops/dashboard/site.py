@@ -38,6 +38,7 @@ from pillarbox.ops.dashboard.translation import preferred_language
 from pillarbox.ops.search.find import parse_event_id
 from pillarbox.ops.status.diagnose import group_related
 from pillarbox.support.config import Config
+from pillarbox.support.config.models import DEFAULT_OUTBOX
 from pillarbox.support.text.i18n import gettext
 from pillarbox.support.text.logs import get_logger
 
@@ -67,7 +68,7 @@ class Site:
         outboxes: Mapping[str, Config] | None = None,
     ) -> None:
         self._name = name
-        self._other_outboxes = {key: other for key, other in (outboxes or {}).items() if other != config}
+        self._outboxes = outboxes or {DEFAULT_OUTBOX: config}
         self._config = config
         self._options = options
         self._signer = TicketSigner(secret)
@@ -80,7 +81,7 @@ class Site:
         """The data sources. They are created on first use, so that forked server workers do not share connections."""
         with self._lock:
             if self._sources is None:
-                self._sources = Sources(self._config, self._options, self._other_outboxes)
+                self._sources = Sources(self._config, self._options, self._outboxes)
             return self._sources
 
     def close(self) -> None:

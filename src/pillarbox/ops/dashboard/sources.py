@@ -43,33 +43,30 @@ _RECONCILE_TIMEOUT: Final = 30.0
 class Sources:
     """The queries shared by all viewers. The constructor validates the URLs but does not connect."""
 
-    def __init__(self, config: Config, options: DashboardOptions, other_outboxes: Mapping[str, Config]) -> None:
+    def __init__(self, config: Config, options: DashboardOptions, outboxes: Mapping[str, Config]) -> None:
         self.config = config
         self._options = options
-        self._other_outboxes = other_outboxes
+        self._other_outboxes = {name: other for name, other in outboxes.items() if other != config}
 
         with ExitStack() as stack:
-            self.monitor = stack.enter_context(open_monitor(config, options.inboxes, other_outboxes.values()))
-            outbox_systems = stack.enter_context(
-                open_systems({gettext("outbox"): config}, configured=other_outboxes.values())
+            self.monitor = stack.enter_context(open_monitor(config, options.inboxes, outboxes))
+            self.systems = stack.enter_context(
+                open_systems({gettext("outbox"): config}, options.inboxes, configured=outboxes)
             )
-            inbox_systems = stack.enter_context(open_systems({}, options.inboxes))
             self._resources = stack.pop_all()
 
-        self.transactions = outbox_systems.outboxes[0].transactions
-        self.name = f"{outbox_systems.inboxes[0].name} {config.table_prefix}"
-
-        # Remove duplicates by name, so that the dashboard shows the same inboxes as `self.monitor` reads.
-        inboxes = {inbox.name: inbox for inbox in (*outbox_systems.inboxes, *inbox_systems.inboxes)}
-        self.systems = replace(outbox_systems, inboxes=tuple(inboxes.values()))
+        inboxes = self.systems.inboxes
+        self.transactions = self.systems.outboxes[0].transactions
+        self.name = f"{inboxes[0].name} {config.table_prefix}"
         # These are the inboxes in the outbox's database and in the options, without those of the other outboxes.
-        self.own_inboxes = {inbox.name: inbox for inbox in (outbox_systems.inboxes[0], *inbox_systems.inboxes)}
+        self.own_inboxes = {inbox.name: inbox for inbox in inboxes if inbox is inboxes[0] or not inbox.optional}
 
         self._panels = QueryCache(max_running=64)  # for the queries that do not depend on user input
         # Users can start any number of searches and traces. Limit them, so that they cannot use up the connection pool.
         self._searches = QueryCache(max_running=2)
         self._traces = QueryCache(max_running=2)
-        self._lookups = {name: QueryCache(max_running=2) for name in inboxes}  # A frozen inbox delays no other query.
+        # A frozen inbox delays no other query.
+        self._lookups = {inbox.name: QueryCache(max_running=2) for inbox in inboxes}
 
     def status(self) -> CachedQuery[Status]:
         return self._panels.get("status", self.monitor.status)

@@ -13,7 +13,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Final, Literal, TypeVar, TypeVarTuple
 
-from sqlalchemy import URL, Connection, Engine, exc
+from sqlalchemy import Connection, Engine, exc
 
 from pillarbox.db import modes
 from pillarbox.db.connections.credentials import Database
@@ -38,7 +38,9 @@ from pillarbox.ops.doctor.sql import server, tables
 from pillarbox.ops.status.monitor import Monitor, Status
 from pillarbox.ops.status.readers import name_inbox_part
 from pillarbox.support.config import Config
+from pillarbox.support.config.models import DEFAULT_OUTBOX
 from pillarbox.wiring.brokers import resolve_broker
+from pillarbox.wiring.inboxes import identify_inboxes
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
@@ -297,7 +299,9 @@ class CheckContext:
         self.outbox = outbox
         self.inbox = inbox
         self.failures = failures
-        self._statuses: dict[URL, Status] = {}  # by the URL of the database whose inbox they include
+        # The outbox's database, followed by the consumers' database if that may be another one.
+        self._databases = identify_inboxes({DEFAULT_OUTBOX: config}, [options.inbox] if options.inbox else [])
+        self._statuses: dict[str, Status] = {}  # by the name of the database whose inbox they include
         self.broker = resolve_broker(config)
         if self.broker.url:  # Fail early if the broker's client is not installed.
             self.broker.load("publisher")
@@ -341,26 +345,30 @@ class CheckContext:
 
         The parts are the keys of `Facts.read_errors`. The broker is not asked, because no check needs the lag.
         """
-        return self._read_status(self.outbox, parts)
+        return self._read_status(self.outbox, self._databases[0].name, parts)
 
     def read_inbox_status(self) -> Status:
         """Like `read_status`, for the findings about the consumers' database."""
-        is_separate = self.inbox.url != self.outbox.url
-        part = name_inbox_part(self.inbox.engine) if is_separate else "inbox"
-        return self._read_status(self.inbox, [part])
+        name = self._databases[-1].name
+        is_separate = len(self._databases) > 1
+        part = name_inbox_part(name) if is_separate else "inbox"
+        return self._read_status(self.inbox, name, [part])
 
-    def _read_status(self, database: CheckedDatabase, parts: Sequence[str]) -> Status:
+    def _read_status(self, database: CheckedDatabase, name: str, parts: Sequence[str]) -> Status:
         database.require_tables()
-        if database.url not in self._statuses:
+        if name not in self._statuses:
             if not self.outbox.is_inbox_only:
                 self.outbox.require_tables()
 
+            own_name = self._databases[0].name
+            inboxes = {} if name == own_name else {name: database.engine}
+            urls = {inbox.name: inbox.url for inbox in self._databases}
             try:
-                self._statuses[database.url] = Monitor(self.outbox.engine, [database.engine]).status()
+                self._statuses[name] = Monitor(self.outbox.engine, name=own_name, inboxes=inboxes, urls=urls).status()
             except DatabaseError as error:
                 raise self.outbox.explain(error) from error
 
-        status = self._statuses[database.url]
+        status = self._statuses[name]
         for part in parts:
             if part in status.facts.read_errors:
                 raise database.explain(status.facts.read_errors[part])

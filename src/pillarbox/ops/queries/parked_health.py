@@ -97,7 +97,8 @@ def summarize(connection: Connection, database: str) -> list[ParkedFacts]:
 
     summaries = []
     for consumer in sorted(groups):
-        parked = ParkedFacts(consumer, database, sorted(groups[consumer]))
+        first_parked_at = now - timedelta(seconds=max(group.age for group in groups[consumer]))
+        parked = ParkedFacts(consumer, database, sorted(groups[consumer]), first_parked_at=first_parked_at)
         if parked.count("RETRY", "DEAD"):
             parked = _add_failures(connection, parked, now)
         summaries.append(parked)

@@ -40,11 +40,12 @@ class OutboxAccess:
 
 @dataclass(frozen=True, slots=True)
 class InboxAccess:
-    """A database that holds an inbox. If `optional` is set, missing inbox tables are not an error."""
+    """A database that holds an inbox. `wiring.inboxes.InboxDatabase` describes the attributes."""
 
     name: str
     transactions: Transactions
     optional: bool = False
+    url: str = "URL"
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,8 +15,8 @@ from pillarbox.ops.queries.inbox import list_consumers
 from pillarbox.ops.repair.dead_letters import DeadLetters
 from pillarbox.support.config import Config
 from pillarbox.support.config.models import DEFAULT_OUTBOX
-from pillarbox.wiring.databases import open_installation, open_tables, resolve_database
-from pillarbox.wiring.inboxes import locate_database
+from pillarbox.wiring.databases import open_installation, open_tables
+from pillarbox.wiring.inboxes import identify_inboxes
 
 
 class FailureDatabases(NamedTuple):
@@ -24,7 +24,7 @@ class FailureDatabases(NamedTuple):
 
     config: Config
     with_inbox: bool = True
-    inboxes: Sequence[Database] = ()
+    inboxes: Sequence[Config] = ()
 
 
 def assign_inboxes(outboxes: Mapping[str, Config], inboxes: Sequence[Database]) -> dict[str, FailureDatabases]:
@@ -32,16 +32,13 @@ def assign_inboxes(outboxes: Mapping[str, Config], inboxes: Sequence[Database]) 
     if inboxes and not any(config.database for config in outboxes.values()):
         outboxes = {DEFAULT_OUTBOX: Config(database=inboxes[0])}
 
-    assigned = {}
-    seen = set()
-    for name, config in outboxes.items():
-        location = locate_database(resolve_database(config))  # Outboxes with different table prefixes share an inbox.
-        assigned[name] = FailureDatabases(config, with_inbox=location not in seen)
-        seen.add(location)
+    identified = identify_inboxes(outboxes, inboxes)
+    owners = {next(iter(inbox.outboxes)) for inbox in identified if inbox.outboxes}
+    assigned = {name: FailureDatabases(config, with_inbox=name in owners) for name, config in outboxes.items()}
 
-    separate = {locate_database(inbox): inbox for inbox in inboxes if locate_database(inbox) not in seen}
+    separate = [inbox.config for inbox in identified if not inbox.outboxes]
     first = next(iter(assigned))
-    return assigned | {first: assigned[first]._replace(inboxes=list(separate.values()))}
+    return assigned | {first: assigned[first]._replace(inboxes=separate)}
 
 
 @contextmanager
@@ -53,7 +50,7 @@ def open_failures(databases: FailureDatabases, consumer: str | None = None) -> I
     """
     with ExitStack() as stack:
         main = stack.enter_context(open_installation(databases.config))
-        inboxes = [stack.enter_context(open_tables(Config(database=inbox), "inbox")) for inbox in databases.inboxes]
+        inboxes = [stack.enter_context(open_tables(inbox, "inbox")) for inbox in databases.inboxes]
         if databases.with_inbox:
             inboxes.insert(0, main)
 

@@ -200,17 +200,13 @@ class _Search:
 
 def find_everywhere(
     failures: Failures,
-    inboxes: Sequence[Transactions],
     criteria: EventFilter,
     *,
     limit: int,
     before: Position | None,
     timeout: float,
 ) -> SearchResult:
-    """Like `find`, and also return up to `limit` failures of each consumer. A continued search omits those.
-
-    The deliveries include their states in the consumers of `inboxes`. If one fails, the result has its error.
-    """
+    """Like `find`, and also return up to `limit` failures of each consumer. A continued search omits those."""
     _check_storable(criteria)
 
     matches = []
@@ -229,16 +225,13 @@ def find_everywhere(
             if not failed:  # Otherwise the ID is that of another producer.
                 raise
 
-        result = _look_up_in_inboxes(result, inboxes)
-
     return replace(result, failures=failed, more_failures=not all(match.complete for match in matches))
 
 
-def _look_up_in_inboxes(result: SearchResult, inboxes: Sequence[Transactions]) -> SearchResult:
-    if not result.deliveries:
-        return result
-
-    read = partial(read_consumer_states, event_ids=[delivery.event.event_id for delivery in result.deliveries])
+def look_up_in_inboxes(results: Mapping[str, SearchResult], inboxes: Sequence[Transactions]) -> dict[str, SearchResult]:
+    """Add the consumers' states to each outbox's result, and the errors of the inboxes. Each inbox is asked once."""
+    event_ids = [delivery.event.event_id for result in results.values() for delivery in result.deliveries]
+    read = partial(read_consumer_states, event_ids=event_ids)
     states = []
     errors = []
     for inbox in inboxes:
@@ -247,8 +240,11 @@ def _look_up_in_inboxes(result: SearchResult, inboxes: Sequence[Transactions]) -
         except DatabaseError as error:
             errors.append(error.message)
 
-    deliveries = add_consumer_states(result.deliveries, states, complete=not errors)
-    return replace(result, deliveries=deliveries, inbox_errors=tuple(errors))
+    with_states = {}
+    for name, result in results.items():
+        deliveries = add_consumer_states(result.deliveries, states, complete=not errors)
+        with_states[name] = replace(result, deliveries=deliveries, inbox_errors=tuple(errors))
+    return with_states
 
 
 def _find_candidate_row_ids(connection: Connection, criteria: EventFilter) -> range:

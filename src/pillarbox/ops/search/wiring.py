@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.connections.engines import Timeouts
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.db.errors import mask_database_url, require_sqlite_file
+from pillarbox.db.errors import require_sqlite_file
 from pillarbox.errors import DatabaseError
 from pillarbox.ops.queries.systems import BrokerAccess, Gap, InboxAccess, OutboxAccess, Systems
 from pillarbox.support.config import Config
 from pillarbox.support.process.concurrency import map_concurrently
 from pillarbox.wiring.brokers import resolve_broker
-from pillarbox.wiring.databases import check_database_responds, open_engine, open_installation, resolve_database
-from pillarbox.wiring.inboxes import open_other_inboxes
+from pillarbox.wiring.databases import check_database_responds, open_engine, open_installation
+from pillarbox.wiring.inboxes import identify_inboxes, open_other_inboxes
 
 
 @contextmanager
@@ -24,7 +24,7 @@ def open_systems(
     inboxes: Sequence[Database] = (),
     consumers: Mapping[str, tuple[str, ...]] | None = None,
     *,
-    configured: Iterable[Config] = (),
+    configured: Mapping[str, Config] | None = None,
     timeout: int = 5,
 ) -> Iterator[Systems]:
     """Prepare access to outboxes, brokers and inboxes. Connections are opened on first use.
@@ -51,31 +51,35 @@ def open_systems(
         if not isinstance(error, DatabaseError):
             raise error
 
-    given_databases = [*map(resolve_database, outboxes.values()), *inboxes]
-    outboxes = {name: config for name, config in outboxes.items() if name not in errors}
+    identified = identify_inboxes(configured or outboxes, inboxes)
+    others = [inbox for inbox in identified if inbox.optional and not any(map(inbox.belongs_to, outboxes.values()))]
+    available = {name: config for name, config in outboxes.items() if name not in errors}
     with ExitStack() as stack:
 
-        def open_database(config: Config) -> tuple[str, Transactions]:
-            """Return the database's URL, with secrets masked, and an object that runs transactions on it."""
+        def open_database(config: Config) -> Transactions:
             engine = stack.enter_context(open_engine(config, timeouts=timeouts))
             require_sqlite_file(engine.url)
-            return mask_database_url(engine.url), Transactions(engine, tries=2)
-
-        outbox_databases = {name: open_database(config) for name, config in outboxes.items()}
-        inbox_databases = dict(open_database(Config(database=url)) for url in inboxes)
-        all_databases = dict(outbox_databases.values()) | inbox_databases
-        for engine in stack.enter_context(open_other_inboxes(configured, besides=given_databases, timeouts=timeouts)):
-            all_databases[mask_database_url(engine.url)] = Transactions(engine, tries=2)
+            return Transactions(engine, tries=2)
 
         outbox_accesses = []
-        for name, config in outboxes.items():
-            _, transactions = outbox_databases[name]
+        by_inbox: dict[str, Transactions] = {}  # The outboxes' own inboxes come first.
+        for name, config in available.items():
+            transactions = open_database(config)
             broker = _broker_access(config, timeout)
             outbox_accesses.append(OutboxAccess(name, transactions, broker, config.retention.keep))
+            by_inbox |= {inbox.name: transactions for inbox in identified if inbox.belongs_to(config)}
 
+        for inbox in identified:
+            if not inbox.optional:
+                by_inbox[inbox.name] = open_database(inbox.config)
+
+        for name, engine in stack.enter_context(open_other_inboxes(others, timeouts=timeouts)).items():
+            by_inbox[name] = Transactions(engine, tries=2)
+
+        by_name = {inbox.name: inbox for inbox in identified}
         inbox_accesses = [
-            InboxAccess(url, transactions, optional=url not in inbox_databases)
-            for url, transactions in all_databases.items()
+            InboxAccess(name, transactions, optional=by_name[name].optional, url=by_name[name].url)
+            for name, transactions in by_inbox.items()
         ]
         yield Systems(
             outboxes=tuple(outbox_accesses),

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final
 
@@ -18,7 +18,7 @@ from pillarbox.brokers.registry import find_adapter
 from pillarbox.errors import PillarboxError
 from pillarbox.ops.queries.consumer_health import ConsumerFacts, combine
 from pillarbox.ops.queries.snapshot import Facts
-from pillarbox.ops.status.readers import InboxReader, name_inbox_part
+from pillarbox.ops.status.readers import InboxReader
 from pillarbox.support.process.concurrency import map_concurrently
 
 CACHE_SECONDS: Final = 10.0
@@ -27,7 +27,8 @@ CACHE_SECONDS: Final = 10.0
 class _ConsumerList:
     """The consumers of one inbox. All outboxes share this list, so that 32 outboxes need 32 queries and not 1,000."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, database: str) -> None:
+        self._database = database
         self._engine = engine
         self._lock = threading.Lock()
         self._fresh_until = float("-inf")
@@ -37,7 +38,7 @@ class _ConsumerList:
         """Return the consumers that have heartbeats, and the reader, which has the error if the query failed."""
         with self._lock:
             if time.monotonic() >= self._fresh_until:
-                reader = InboxReader(self._engine, name_inbox_part(self._engine), optional=True)
+                reader = InboxReader(self._engine, self._database, optional=True)
                 beats = reader.read_heartbeats() if reader.connect() else []
                 self._result = (combine(beats, subscriptions=(), schemes=set()), reader)
                 self._fresh_until = time.monotonic() + CACHE_SECONDS
@@ -53,10 +54,9 @@ def may_have_consumers_elsewhere(facts: Facts) -> bool:
     return bool(facts.destinations) and (lacks_heartbeats or bool(facts.broker_problem))
 
 
-def select_inboxes(facts: Facts, engines: Sequence[Engine]) -> tuple[list[InboxReader], list[InboxReader]]:
+def select_inboxes(facts: Facts, engines: Mapping[str, Engine]) -> tuple[list[InboxReader], list[InboxReader]]:
     """Return readers for the outbox's further consumers in these databases, and the readers that have failed."""
-    engines_by_name = {name_inbox_part(engine): engine for engine in engines}
-    lists = {name: _get_consumer_list(engine) for name, engine in engines_by_name.items()}
+    lists = {name: _get_consumer_list(engine, name) for name, engine in engines.items()}
 
     selected = []
     unread = []
@@ -67,7 +67,7 @@ def select_inboxes(facts: Facts, engines: Sequence[Engine]) -> tuple[list[InboxR
         candidates, reader = outcome
         consumers = {candidate.name for candidate in candidates if _is_further_consumer(candidate, facts)}
         if consumers:
-            selected.append(InboxReader(engines_by_name[name], name, optional=True, only_consumers=consumers))
+            selected.append(InboxReader(engines[name], name, optional=True, only_consumers=consumers))
         elif reader.is_unread:
             unread.append(reader)
 

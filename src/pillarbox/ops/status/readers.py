@@ -12,7 +12,6 @@ from sqlalchemy import Connection, Engine
 from pillarbox.core.inbox import heartbeats
 from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.db.errors import mask_database_url
 from pillarbox.db.inspection import check_schema
 from pillarbox.errors import AccessDeniedError, DatabaseError, PillarboxError, TablesMissingError
 from pillarbox.ops.queries import parked_health
@@ -26,21 +25,22 @@ MAX_SLOW_FAILURES: Final = 2
 _SLOW_SECONDS: Final = 0.5  # less than the shortest of a monitor's timeouts
 
 
-def name_inbox_part(engine: Engine) -> str:
+def name_inbox_part(database: str) -> str:
     """Return the key in `Facts.read_errors` for an inbox that is not in the outbox's database."""
-    return f"inbox {mask_database_url(engine.url)}"
+    return f"inbox {database}"
 
 
 class PartialReader:
     """Runs each query once in its own transaction, and records a failure in `errors` instead of raising it.
 
     Attributes:
+        database: The database's name, from `identify_inboxes`.
         connect_error: The last timeout, if the reader has stopped and could not even begin a transaction.
     """
 
-    def __init__(self, engine: Engine, errors: dict[str, PillarboxError] | None = None) -> None:
+    def __init__(self, engine: Engine, database: str, errors: dict[str, PillarboxError] | None = None) -> None:
         self.errors = {} if errors is None else errors
-        self.database = mask_database_url(engine.url)
+        self.database = database
         self.connect_error: PillarboxError | None = None
         self._transactions = Transactions(engine, tries=1)
         self._slow_failures: list[PillarboxError] = []
@@ -85,9 +85,17 @@ class InboxReader(PartialReader):
         only_consumers: In another outbox's database, the consumers that read this outbox's events. Otherwise None.
     """
 
-    def __init__(self, engine: Engine, name: str, *, optional: bool, only_consumers: set[str] | None = None) -> None:
-        super().__init__(engine)
-        self.name = name
+    def __init__(
+        self,
+        engine: Engine,
+        database: str,
+        *,
+        name: str | None = None,
+        optional: bool,
+        only_consumers: set[str] | None = None,
+    ) -> None:
+        super().__init__(engine, database)
+        self.name = name or name_inbox_part(database)
         self.optional = optional
         self.only_consumers = only_consumers
         self._is_connected = False

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING
 
@@ -10,10 +10,11 @@ from pillarbox.db.connections.credentials import Database, url_of
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.errors import require_sqlite_file
 from pillarbox.errors import DatabaseError
+from pillarbox.support.config.models import DEFAULT_OUTBOX
 from pillarbox.support.process.concurrency import MAX_THREADS
 from pillarbox.wiring.brokers import resolve_broker
 from pillarbox.wiring.databases import open_engine, resolve_database
-from pillarbox.wiring.inboxes import open_other_inboxes
+from pillarbox.wiring.inboxes import identify_inboxes, open_other_inboxes
 
 if TYPE_CHECKING:
     from pillarbox.ops.queries.snapshot import Backlog
@@ -23,27 +24,39 @@ if TYPE_CHECKING:
 
 @contextmanager
 def open_monitor(
-    config: Config, inboxes: Sequence[Database] = (), configured: Iterable[Config] = ()
+    config: Config, inboxes: Sequence[Database] = (), configured: Mapping[str, Config] | None = None
 ) -> Iterator[Monitor]:
     """Create a monitor for an outbox and for the consumer databases in ``inboxes``, without connecting.
 
-    The monitor also looks for the outbox's consumers in the databases of all ``configured`` outboxes.
+    The monitor also looks for the outbox's consumers in the databases of all ``configured`` outboxes, which
+    include this one.
     """
     from pillarbox.ops.status.monitor import MONITOR_TIMEOUTS, Monitor
 
     require_sqlite_file(url_of(resolve_database(config)))
+    identified = identify_inboxes(configured or {DEFAULT_OUTBOX: config}, inboxes)
+    own = next(inbox for inbox in identified if inbox.belongs_to(config))
+    separate = [inbox for inbox in identified if inbox is not own and not inbox.optional]
+    others = [inbox for inbox in identified if inbox is not own and inbox.optional]
+
     with open_engine(config, pool_size=2, timeouts=MONITOR_TIMEOUTS) as engine, ExitStack() as stack:
-        inbox_engines = [create_own_engine(inbox, pool_size=1, timeouts=MONITOR_TIMEOUTS) for inbox in inboxes]
-        for inbox_engine in inbox_engines:
+        separate_engines = {}
+        for inbox in separate:
+            inbox_engine = create_own_engine(resolve_database(inbox.config), pool_size=1, timeouts=MONITOR_TIMEOUTS)
             stack.callback(inbox_engine.dispose)
             require_sqlite_file(inbox_engine.url)
+            separate_engines[inbox.name] = inbox_engine
 
-        given_databases = [resolve_database(config), *inboxes]
         # The monitors of all outboxes may need the same inbox at once. A pool opens connections only when needed.
-        with open_other_inboxes(
-            configured, besides=given_databases, timeouts=MONITOR_TIMEOUTS, pool_size=MAX_THREADS
-        ) as other_inboxes:
-            yield Monitor(engine, inbox_engines, lambda: resolve_broker(config), other_inboxes)
+        with open_other_inboxes(others, timeouts=MONITOR_TIMEOUTS, pool_size=MAX_THREADS) as other_engines:
+            yield Monitor(
+                engine,
+                name=own.name,
+                inboxes=separate_engines,
+                other_inboxes=other_engines,
+                urls={inbox.name: inbox.url for inbox in identified},
+                resolve_broker=lambda: resolve_broker(config),
+            )
 
 
 def collect_backlog(config: Config, inboxes: Sequence[Database] = ()) -> Backlog:

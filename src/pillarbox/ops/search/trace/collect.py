@@ -225,7 +225,7 @@ def _read_inboxes(systems: Systems, facts: TraceFacts, gaps: list[Gap]) -> Trace
 
             read = partial(_read_inbox, optional=database.optional, systems=systems, facts=facts)
             inbox_records = database.transactions.read(read)
-            url = None if database.optional else database.name
+            url = None if database.optional else database.url
             records += [replace(record, inbox=url) for record in inbox_records or ()]
             if inbox_records and facts.outbox:
                 event_ids = [facts.event_id, *(delivery.event.event_id for delivery in facts.outbox.neighbors)]

@@ -50,7 +50,8 @@ def check_revisions(facts: Facts) -> Iterator[Finding]:
     for tables in facts.outdated_tables:
         command = tables.command
         if tables.database != facts.database:
-            command += f" --database {shlex.quote(tables.database)}"
+            url = facts.urls.get(tables.database, tables.database)  # A broker's database is named by its URL.
+            command += f" --database {shlex.quote(url)}"
         commands.append(command)
 
     yield Finding(

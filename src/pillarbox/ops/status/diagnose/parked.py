@@ -215,6 +215,6 @@ def _choose_advice(parked: ParkedFacts, default: str) -> str:
 
 
 def _list_commands(parked: ParkedFacts, facts: Facts) -> list[str]:
-    inbox = None if parked.database == facts.database else parked.database
+    inbox = None if parked.database == facts.database else facts.urls.get(parked.database, "URL")
     selection = format_consumer_options(parked.consumer, inbox)
     return [f"pillarbox failures list {selection}", f"pillarbox failures replay {selection} --all --reason TEXT"]
