@@ -66,7 +66,7 @@ class RawKafka:
         positions = self._positions
 
         def report(error: KafkaError | None, message: Message) -> None:
-            if error is None:
+            if error is None and message.offset() is not None:
                 positions[slot] = (message.partition(), message.offset())
                 self._unconfirmed -= 1
 

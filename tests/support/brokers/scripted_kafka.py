@@ -24,6 +24,7 @@ class ScriptedProducer:
         self.queue: list[tuple[bytes, Any]] = []
         self.sent: list[bytes] = []
         self.stuck = False
+        self.partitions_without_offset: set[tuple[str, int]] = set()
 
     def __len__(self) -> int:
         return len(self.queue)

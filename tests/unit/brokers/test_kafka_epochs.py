@@ -10,8 +10,9 @@ import pytest
 from confluent_kafka import KafkaError
 
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
-from pillarbox.brokers.kafka.url import parse_kafka_url
+from pillarbox.brokers.kafka.url import gapless_config, parse_kafka_url
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unknown, Withheld
+from pillarbox.errors import InvalidUrlError
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher_harness import messages
 from tests.support.brokers.scripted_kafka import TOPIC, ClientByKind, GaplessProducer, ScriptedProducer, fails, kinds
@@ -75,6 +76,37 @@ def test_record_batches_shrink_only_until_each_rejected_message_is_alone(
     available = [ScriptedProducer(fails(code)) for _ in range(20)]
     assert kinds(publish(sent, gapless=available.copy())) == [Rejected, Rejected]
     assert sum(bool(producer.sent) for producer in available) == producers
+
+
+@pytest.mark.parametrize("other_payload", [b"small", b"oversized"])
+def test_oversized_message_does_not_withhold_an_earlier_one_that_awaits_a_resend(other_payload: bytes) -> None:
+    """With several requests in flight, a broker can reject a message for its size after the previous one failed."""
+    sent = messages(TOPIC, 8, keys=2)
+    large = bytes(1_000_000)
+    sent[2] = sent[2]._replace(payload=large if other_payload == b"oversized" else other_payload)
+    sent[5] = sent[5]._replace(payload=large)
+    too_large = fails(KafkaError.MSG_SIZE_TOO_LARGE, large)
+    purged = fails(KafkaError._PURGE_QUEUE, b"3", b"4", b"6", b"7")
+    first = ScriptedProducer(lambda value: too_large(value) or purged(value))
+
+    later = [GaplessProducer(too_large) for _ in range(2)]
+    outcomes = publish(sent, gapless=[first, *later], isolated=[ScriptedProducer(too_large)])
+
+    assert kinds(outcomes[1::2]) == [Confirmed, Confirmed, Rejected, Withheld]
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"), [("", 1), ("max.in.flight=5", 5), ("max.in.flight.requests.per.connection=2", 2)]
+)
+def test_url_chooses_the_number_of_requests_in_flight(options: str, expected: int) -> None:
+    config = gapless_config(parse_kafka_url(f"kafka://nowhere?{options}", timeout=5), batch_size=1_000)
+    assert [value for name, value in config.items() if name.startswith("max.in.flight")] == [expected]
+
+
+@pytest.mark.parametrize("value", ["0", "6", "five", "5&max.in.flight.requests.per.connection=1"])
+def test_invalid_number_of_requests_in_flight_is_refused(value: str) -> None:
+    with pytest.raises(InvalidUrlError, match="from 1 to 5"):
+        KafkaPublisher.from_url(f"kafka://nowhere?max.in.flight={value}", timeout=5)
 
 
 def test_nothing_is_retried_after_a_failure_that_identifies_no_message() -> None:

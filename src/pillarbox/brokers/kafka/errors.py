@@ -94,10 +94,26 @@ _PURGED: Final = {
     PURGED_IN_FLIGHT: "sent and not confirmed in time",
 }
 
+NO_OFFSET: Final = KafkaError._NO_OFFSET
+"""Our code for a reported success that no offset proves. librdkafka itself uses this code only in consumers."""
+
+_NO_OFFSET_REASON: Final = (
+    "Kafka returned no offset, so the message may not be stored and will be sent again. This can happen once when a"
+    " leader changes. If it continues, use a server or proxy that returns offsets"
+)
+
+
+def is_caused_by_purge(fatal_error: KafkaError) -> bool:
+    """Return whether the producer stopped only because the publisher purged it, for example at a batch's deadline.
+
+    librdkafka reports that as a violated "gap-less guarantee", and names the cause only in the error's text.
+    """
+    return any(KafkaError(code).str() in fatal_error.str() for code in _PURGED)
+
 
 def needs_metadata(code: int) -> bool:
     """Return whether `classify_error` needs a ``problem`` (from the topic's metadata) to classify this code."""
-    return code not in (_PERMANENT | MISSING | _NOT_WRITTEN | _ADVICE.keys())
+    return code not in (_PERMANENT | MISSING | _NOT_WRITTEN | _ADVICE.keys() | {NO_OFFSET})
 
 
 _PARTITION_ERRORS: Final = frozenset(
@@ -122,6 +138,9 @@ def classify_error(code: int, text: str, *, problem: str | None = None, broker_r
         problem: What is wrong with the topic, or None if it is healthy.
         broker_reachable: True if the cluster answered the request for the topic's metadata.
     """
+    if code == NO_OFFSET:
+        return Unknown(_NO_OFFSET_REASON, scope="broker", certain=True)
+
     cause = CAUSES_BY_CODE.get(code)
     if code in _PERMANENT:
         if code in _EXPLANATIONS:

@@ -32,6 +32,11 @@ CLOUDEVENTS_OPTION: Final = "cloudevents.source"
 
 _NO_CONFIG: Final[Mapping[str, Any]] = MappingProxyType({})
 
+_MAX_IN_FLIGHT_NAMES: Final = ("max.in.flight", "max.in.flight.requests.per.connection")
+
+_MAX_IN_FLIGHT_VALUES: Final = frozenset({"1", "2", "3", "4", "5"})
+"""A broker recognizes only the last five record batches of a producer as duplicates."""
+
 _RESERVED_OPTIONS: Final = {
     "acks": "every message waits for all in-sync replicas",
     "request.required.acks": "every message waits for all in-sync replicas",
@@ -172,14 +177,17 @@ def _refuse_unused_tls_options(settings: Mapping[str, Any], redacted: str) -> No
 
 
 def isolated_config(url: KafkaUrl) -> dict[str, Any]:
-    """Return the settings for a producer that sends each message, however large, in a record batch of its own."""
+    """Return the settings for a producer that sends each message, however large, in a record batch of its own.
+
+    It needs a request for each message, so it keeps librdkafka's five requests in flight unless the URL sets a limit.
+    """
     return {**url.config, "batch.num.messages": 1, "queue.buffering.max.kbytes": 1_048_576}
 
 
 def gapless_config(url: KafkaUrl, batch_size: int) -> dict[str, Any]:
     """Return the settings for a producer that sends nothing more to a partition after a message has failed.
 
-    Raises InvalidUrlError if the partitioner ignores keys.
+    Raises InvalidUrlError if the partitioner ignores keys, or if ``max.in.flight`` is invalid.
     """
     if url.config["partitioner"] == "random":
         raise InvalidUrlError(
@@ -194,11 +202,29 @@ def gapless_config(url: KafkaUrl, batch_size: int) -> dict[str, Any]:
         # deadline still applies.
         "message.timeout.ms": 0,
         "retries": 2_147_483_647,
-        # A broker accepts any first sequence number from a new producer. With two requests in flight, the broker could
-        # therefore reject the first request and accept the second. One request at a time is not measurably slower.
-        "max.in.flight.requests.per.connection": 1,
+        # librdkafka sends one request per partition, so with the default of 1, a batch takes one round trip for each
+        # partition of a broker. More requests overlap these round trips, but can time out behind each other on a slow
+        # link. The order does not rely on this limit, but on `PrimedPartitions`.
+        "max.in.flight.requests.per.connection": _read_max_in_flight(url),
         "batch.size": batch_size,
     }
+
+
+def _read_max_in_flight(url: KafkaUrl) -> int:
+    """Return the number of requests that the gapless producer may have in flight to each broker."""
+    options = {name: str(url.settings[name]) for name in _MAX_IN_FLIGHT_NAMES if name in url.settings}
+    values = set(options.values())
+    if not values:
+        return 1
+
+    if len(values) > 1 or not values <= _MAX_IN_FLIGHT_VALUES:
+        described = " and ".join(f"{name}={value!r}" for name, value in options.items())
+        raise InvalidUrlError(
+            f"{url.redacted} sets {described}, but an idempotent producer needs one value from 1 to 5.",
+            fix="Set only max.in.flight, to a number from 1 to 5. The default is 1.",
+        )
+
+    return int(values.pop())
 
 
 # librdkafka's other names for the settings that `gapless_config` overrides.

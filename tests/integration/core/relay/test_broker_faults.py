@@ -3,25 +3,28 @@
 import os
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import NamedTuple
 
 import pytest
+from confluent_kafka.admin import AdminClient
 
 from pillarbox.core.outbox.sql import insert
 from pillarbox.core.relay import Relay
 from pillarbox.core.relay.batch import Batch
 from pillarbox.core.relay.sender import Sender
+from pillarbox.ops.status.monitor import Monitor
 from pillarbox_lab.brokers import make_publisher
 from pillarbox_lab.conformance.store_harness import event
 from pillarbox_lab.proxy import FaultProxy
-from services.access import unique
+from services.access import bootstrap_of, unique
 from services.process import ServiceError
 from services.waiting import wait_until
 from tests.support.relay.order import in_topic
 from tests.support.relay.process_harness import RelayHarness
 from tests.support.relay.running import find_delivery_problems, running_relay
 from tests.support.servers.kafka_broker import kafka_broker
+from tests.support.servers.kafka_requests import ProduceProxy, remove_offset
 from tests.support.servers.rabbitmq_broker import rabbit_broker
 
 LEASE = 3.0
@@ -157,3 +160,36 @@ def test_backlog_is_published_in_full_batches_after_an_outage_and_no_attempt_is_
     assert sum(size for size in batch_sizes if size >= 100) > 0.8 * count, batch_sizes
     assert counted_failures(harness) == 0
     assert delivery_problems(harness, proxied) == []
+
+
+@pytest.mark.parametrize("database_name", ["mysql"], indirect=True)
+@pytest.mark.long
+def test_kafka_that_returns_no_offsets_is_an_outage_that_the_log_and_the_status_explain(
+    harness: RelayHarness,
+    kafka_url: str,
+    kafka_admin: AdminClient,
+    make_topic: Callable[..., str],
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    topic = make_topic(1)
+    rows = [insert.build_row(event(key=f"k{n % 5}", destination=topic), ()) for n in range(20)]
+    with harness.database.engine.begin() as connection:
+        insert.insert(connection, rows)
+
+    def read_evidence() -> str:
+        findings = Monitor(harness.database.engine).status().findings
+        return str([finding.evidence for finding in findings if finding.cause == "broker-unavailable"])
+
+    with closing(ProduceProxy(kafka_admin)) as proxy:
+        proxy.on_produce = remove_offset
+        with running_relay(harness.url, make_publisher(proxy.url, timeout=20)):
+            wait_until(lambda: "use a server or proxy that returns offsets" in read_evidence())
+            assert "Kafka returned no offset" in caplog.text
+            assert harness.scalar("SELECT COUNT(*) FROM pillarbox_receipt") == 0
+            assert counted_failures(harness) == 0
+
+            proxy.on_produce = lambda request, forward: forward()
+            wait_until(lambda: harness.scalar("SELECT COUNT(*) FROM pillarbox_receipt") == len(rows))
+
+    arrived = [event(event_id=event_id, key=key) for event_id, key in _in_topic(bootstrap_of(kafka_url), topic)]
+    assert find_delivery_problems(harness, arrived) == []
