@@ -18,7 +18,7 @@ from pillarbox.core.inbox.deduplication import Inbox
 from pillarbox.core.outbox import Outbox
 from pillarbox.core.outbox.outbox import OutgoingEvent, run_in_session
 from pillarbox.db.application.sessions import AsyncTarget, Target
-from pillarbox.errors import InvalidConsumerError, InvalidEventError, SerializationError
+from pillarbox.errors import ConfigError, InvalidConsumerError, InvalidEventError, SerializationError
 from pillarbox.events.codec import JSON
 from pillarbox.events.destination import Exchange
 from pillarbox.events.event import Event
@@ -236,6 +236,9 @@ class DramatiqPublisher(Publisher):
     Args:
         broker: The application's Dramatiq broker.
 
+    Raises:
+        ConfigError: The broker is a ``RabbitmqBroker`` without ``confirm_delivery=True`` (PB-001).
+
     Example:
         >>> from dramatiq.brokers.stub import StubBroker
         >>> from pillarbox import relay_for
@@ -245,6 +248,13 @@ class DramatiqPublisher(Publisher):
     capabilities = PublisherCapabilities(scheme="dramatiq", positions=False, headers=False, one_in_flight_per_key=True)
 
     def __init__(self, broker: dramatiq.Broker) -> None:
+        waits_for_broker = getattr(broker, "confirm_delivery", True)  # Only RabbitmqBroker has this option.
+        if not waits_for_broker:
+            raise ConfigError(
+                "This broker does not wait for RabbitMQ's confirmations, so a lost message would count as sent.",
+                fix="Create the broker with RabbitmqBroker(..., confirm_delivery=True).",
+            )
+
         self._broker = broker
 
     def identity(self) -> BrokerIdentity:

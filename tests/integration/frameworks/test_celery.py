@@ -283,6 +283,24 @@ def test_the_publisher_declares_queues_rejects_events_and_recovers_from_an_outag
         assert publisher.publish([task]) == [Confirmed()]
 
 
+def test_a_task_whose_queue_was_deleted_is_not_confirmed_until_the_queue_is_declared_again(engine, rabbitmq_url):
+    with (
+        application(engine, rabbitmq_url) as app,
+        closing(CeleryPublisher(app)) as publisher,
+        app.connection(rabbitmq_url) as connection,
+    ):
+        task = message_of(*capture_events(app.tasks["describe"].s(1))[1][0])
+        assert publisher.publish([task]) == [Confirmed()]
+        connection.default_channel.queue_delete("routed")
+
+        (outcome,) = publisher.publish([task])
+        assert isinstance(outcome, Rejected)
+        assert (outcome.scope, outcome.cause) == ("route", "unroutable")
+
+        assert publisher.publish([task]) == [Confirmed()]
+        assert connection.SimpleQueue("routed").get(timeout=10).headers["id"] == task.event_id
+
+
 def test_the_publisher_reports_a_rejected_password_as_access_denied(engine, rabbitmq_url):
     url = make_url(rabbitmq_url).set(username="nobody", password="wrong").render_as_string(hide_password=False)
     with application(engine, url) as app, closing(CeleryPublisher(app)) as publisher:

@@ -5,6 +5,7 @@ from datetime import timedelta
 
 import dramatiq
 import pytest
+from dramatiq.brokers.rabbitmq import RabbitmqBroker
 from dramatiq.brokers.stub import StubBroker
 from dramatiq.middleware import MiddlewareError
 from sqlalchemy import text
@@ -148,3 +149,10 @@ def test_a_middleware_runs_after_the_commit_and_its_refusal_delays_no_other_mess
 
     with relay_for(engine, DramatiqPublisher(reserve.broker)).running():
         wait_until(lambda: statuses() == ["RETRY"] * 2 + ["SENT"] * 4)
+
+
+def test_the_publisher_refuses_a_rabbitmq_broker_that_does_not_wait_for_confirmations():
+    with pytest.raises(errors.ConfigError, match="confirm_delivery=True"):
+        DramatiqPublisher(RabbitmqBroker(url="amqp://127.0.0.1:1"))
+
+    DramatiqPublisher(RabbitmqBroker(url="amqp://127.0.0.1:1", confirm_delivery=True))

@@ -395,6 +395,9 @@ class _TaskPublisher(Publisher):
                 exchange=message.destination,
                 routing_key=message.routing_key,
                 declare=declare,
+                # RabbitMQ also confirms a message that reaches no queue, and Kombu declares a queue only once per
+                # connection. A broadcast declares no queue, and may have no receiver.
+                mandatory=bool(declare),
                 content_type=message.content_type,
                 content_encoding=properties.content_encoding,
                 headers=properties.headers,
@@ -419,6 +422,8 @@ class _TaskPublisher(Publisher):
 def _cause_of(error: BaseException) -> Cause | None:
     """Classify an error by its AMQP reply code. Kombu may have wrapped the client's error in its own."""
     reply_code = getattr(error, "reply_code", None) or getattr(error.__cause__, "reply_code", None)
+    if reply_code == 312:
+        return "unroutable"
     if reply_code == 403:
         return "access-denied"
     if reply_code == 404:
