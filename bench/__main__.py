@@ -16,6 +16,7 @@ from bench import machine
 from bench.commands import (
     batches,
     consume,
+    distance,
     drain,
     figures,
     handlers,
@@ -48,6 +49,7 @@ COMMANDS = (
     drain,
     sources,
     latency,
+    distance,
     idle,
     web,
     write,

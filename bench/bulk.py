@@ -68,15 +68,16 @@ def make_ready(url: str) -> None:
     engine = create_engine(url)
     try:
         with engine.begin() as connection:
-            connection.exec_driver_sql(READY.format(where="WHERE p.first <= e.id", source=PENDING_EVENTS))
+            connection.execute(text(READY.format(where="WHERE p.first <= e.id", source=PENDING_EVENTS)))
     finally:
         engine.dispose()
 
 
+# An event's key follows from its row ID. With a join on `event_key`, MySQL would read all events for each chunk.
 READY = (
     "INSERT INTO pillarbox_ready (partition_no, id, destination_no, key_hash)"
     " SELECT k.partition_no, e.id, 0, k.key_hash"
-    " FROM {source} JOIN bench_key k ON k.name = e.event_key {where} ORDER BY e.id"
+    " FROM {source} JOIN bench_key k ON k.n = e.id % (SELECT MAX(n) + 1 FROM bench_key) {where} ORDER BY e.id"
 )
 PENDING_EVENTS = "bench_pending p CROSS JOIN pillarbox_event e"
 

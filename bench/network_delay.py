@@ -1,16 +1,22 @@
-"""A TCP proxy that simulates the network between an application and its database."""
+"""TCP proxies that simulate the network between an application and its database or Kafka cluster."""
 
 from __future__ import annotations
 
 import multiprocessing
+import select
 import socket
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from ctypes import c_int64
 
 from sqlalchemy import make_url
+
+from bench.servers import NoServerError
+from pillarbox_lab.kafka.proxies import parse_proxy_routes
+from services.access import read_settings
 
 
 @contextmanager
@@ -61,3 +67,68 @@ def _forward(source: socket.socket, target: socket.socket, before_sending: Calla
             before_sending()
             target.sendall(data)
         target.shutdown(socket.SHUT_WR)  # asyncpg waits until the server has closed the connection.
+
+
+@contextmanager
+def delayed_kafka(milliseconds: float) -> Iterator[str]:
+    """Yield a URL for the Kafka cluster, through which each round trip takes this much longer.
+
+    Unlike `delayed`, this proxy lets the delays of consecutive requests overlap, as a network does. It listens on the
+    ports that the brokers advertise for the fault lab, so that clients cannot bypass it.
+    """
+    mapping = read_settings().get("PILLARBOX_TEST_KAFKA_VIA")
+    if mapping is None:
+        raise NoServerError("PILLARBOX_TEST_KAFKA_VIA is not set. Start Kafka with: python -m services up kafka")
+
+    routes = parse_proxy_routes(mapping)
+    with ExitStack() as stack:
+        listeners = {}
+        for route in routes:
+            listener = stack.enter_context(socket.create_server((route.advertised.host, route.advertised.port)))
+            listeners[listener] = (route.real.host, route.real.port)
+
+        arguments = (listeners, milliseconds / 1000)
+        proxy = multiprocessing.get_context("spawn").Process(target=_serve_brokers, args=arguments, daemon=True)
+        proxy.start()
+        try:
+            yield "kafka://" + ",".join(f"{route.advertised.host}:{route.advertised.port}" for route in routes)
+        finally:
+            proxy.kill()
+            proxy.join()
+
+
+def _serve_brokers(listeners: dict[socket.socket, tuple[str, int]], seconds: float) -> None:
+    while True:
+        ready, _, _ = select.select(list(listeners), [], [])
+        for listener in ready:
+            client, _ = listener.accept()
+            broker = socket.create_connection(listeners[listener])
+            for connection in (client, broker):
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+            threading.Thread(target=_forward_later, args=(client, broker, seconds), daemon=True).start()
+            threading.Thread(target=_forward, args=(broker, client, lambda: None), daemon=True).start()
+
+
+def _forward_later(source: socket.socket, target: socket.socket, seconds: float) -> None:
+    """Send each chunk ``seconds`` after it arrived, and keep reading in the meantime."""
+    chunks: deque[tuple[float, bytes]] = deque()
+    with suppress(OSError):  # The benchmark ends by killing its client.
+        while True:
+            timeout = None
+            if chunks:
+                due, data = chunks[0]
+                timeout = due - time.monotonic()
+                if timeout <= 0:
+                    target.sendall(data)
+                    chunks.popleft()
+                    continue
+
+            readable, _, _ = select.select([source], [], [], timeout)
+            if readable:
+                data = source.recv(65_536)
+                if not data:
+                    break
+                chunks.append((time.monotonic() + seconds, data))
+
+        target.shutdown(socket.SHUT_WR)

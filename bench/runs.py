@@ -39,6 +39,7 @@ RUNS = (
     Run("handlers-read-wait-equal-connections", "handlers read-wait-equal-connections --seconds 3", 45),
     Run("sources-postgres-kafka", f"sources --database postgres {_SOURCES}", 370),
     Run("sources-mysql-kafka", f"sources --database mysql {_SOURCES}", 335),
+    Run("distance", "distance", 270),
     Run("write-postgres", f"write --database postgres {_WRITE}", 28),
     Run("write-mysql", f"write --database mysql {_WRITE}", 38),
     Run("takeover", "takeover --rounds 3", 60),

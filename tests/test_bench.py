@@ -9,10 +9,10 @@ from xml.etree import ElementTree
 
 import pika
 import pytest
-from sqlalchemy import Engine, create_engine, insert, select, text
+from sqlalchemy import Engine, NullPool, create_engine, insert, select, text
 
 from bench.__main__ import main, parser
-from bench.bulk import BulkSpec, bulk, insert_hold, make_ready
+from bench.bulk import BulkSpec, Filler, bulk, insert_hold, make_ready
 from bench.chart import Bar, bar_chart
 from bench.commands import peers, sources
 from bench.commands.drain import Task, alternate_sides, format_table, summarize, verify
@@ -28,6 +28,7 @@ from bench.job import Figures
 from bench.machine import facts
 from bench.peers import KEYS, payload_of
 from bench.peers.queues import count_reordered, fresh_queue
+from bench.processes.child import CHECKOUT
 from bench.raw.loop import check_row_count
 from bench.runs import RUNS
 from bench.servers import Broker, fresh_database, fresh_virtual_host, install_tables, wait_for_arrival
@@ -37,6 +38,7 @@ from pillarbox.db.migrations.install import install
 from pillarbox.db.schema import outbox_event, outbox_hold, outbox_ready, outbox_receipt
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import UNORDERED, hash_of, partition_of
+from services.layout import locked
 
 TASK = Task("mysql", "kafka", events=1000, batch=100, rounds=3)
 
@@ -207,6 +209,29 @@ class TestBulk:
 
         assert (len(before), len(after)) == (0, 3)
         assert (held.key_hash, held.partition_no) == (after[0].key_hash, after[0].partition_no)
+
+    def test_mysql_reads_a_few_rows_for_each_generated_event(self, mysql_url: str) -> None:
+        events = 30_000
+        install_tables(mysql_url)
+        with create_engine(mysql_url, poolclass=NullPool).connect() as connection:
+            Filler(connection, BulkSpec(0, events, "orders", chunk=1_000)).fill()
+            counters = connection.execute(text("SHOW SESSION STATUS LIKE 'Handler_read%'"))
+            rows_read = sum(int(count) for _name, count in counters)
+
+        assert rows_read < 10 * events
+
+
+class TestDistance:
+    @pytest.mark.usefixtures("mysql_url", "kafka_url")
+    def test_no_side_bypasses_the_delay(self, capsys: pytest.CaptureFixture[str]) -> None:
+        arguments = ["--partitions", "3", "--delays", "100", "--rate", "20", "--seconds", "1", "--rounds", "1"]
+        with locked(CHECKOUT / ".services" / "kafka-address-map.lock"):  # The lab's tests use the same ports.
+            assert main(["distance", *arguments, "--json"]) == 0
+        summary = json.loads(capsys.readouterr().out)
+
+        (case,) = summary["cases"]
+        assert [result["p50"] >= 100 for (result,) in case["every_round"].values()] == [True] * 3
+        assert "| 3 | 100 |" in render_sections({"distance": summary})["distance"]
 
 
 class TestCounters:

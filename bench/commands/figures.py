@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.chart import Bar, bar_chart
-from bench.commands import scale, sizing, sources, web, week
+from bench.commands import distance, scale, sizing, sources, web, week
 from bench.commands.record import load_results
 from bench.handlers import report as handlers_report
 from bench.peers import report
@@ -171,6 +171,7 @@ def render_sections(results: Results) -> dict[str, str]:
     return {
         "peers": _peers(results["peers"]) if "peers" in results else NOT_RECORDED,
         "senders": charts + table("sources", _senders, "Route", "Sender", *senders),
+        "distance": table("distance", distance.rows, *distance.HEADINGS),
         "web": _web(results["web"]) if "web" in results else NOT_RECORDED,
         "idle": table("idle", _idle, "Database", "Relay, share of a core", "Database server, share of a core"),
         "wake-cost": table("wake-cost", _wake_cost, "Commits per second", "With waking", "Without", "Ratio"),
