@@ -1,11 +1,11 @@
 """What an operator does with a broker's own tools."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Any
 
 import pika
-from confluent_kafka import ConsumerGroupTopicPartitions, TopicPartition
+from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, TopicPartition
 from confluent_kafka.admin import AdminClient
 
 from services.access import bootstrap_of
@@ -19,8 +19,11 @@ def connect_to_kafka(url: str) -> AdminClient:
 
 def copy_offsets(url: str, old_group: str, new_group: str) -> None:
     admin = connect_to_kafka(url)
-    offsets = admin.list_consumer_group_offsets([ConsumerGroupTopicPartitions(old_group)])[old_group].result(30)
-    _set_offsets(admin, new_group, offsets.topic_partitions)
+    topics = admin.list_topics(timeout=30).topics
+    partitions = [TopicPartition(name, number) for name, topic in topics.items() for number in topic.partitions]
+    with closing(Consumer({"bootstrap.servers": bootstrap_of(url), "group.id": old_group, "log_level": 0})) as client:
+        commits = client.committed(partitions, timeout=30)
+    _set_offsets(admin, new_group, [commit for commit in commits if commit.offset >= 0])
 
 
 def rewind_group(url: str, group: str, topic: str) -> None:

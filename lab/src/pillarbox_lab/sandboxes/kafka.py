@@ -10,7 +10,6 @@ from typing import Any, Final
 
 from confluent_kafka import (
     Consumer,
-    ConsumerGroupTopicPartitions,
     KafkaError,
     KafkaException,
     Message,
@@ -24,6 +23,7 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # documented,
 )
 
 from pillarbox.brokers.kafka.client import FetchSettings, create_consumer
+from pillarbox.brokers.kafka.new_groups import fetch_committed
 from pillarbox.brokers.kafka.reader import text_headers
 from pillarbox.brokers.kafka.topics import MIN_IN_SYNC, observe_topics
 from pillarbox.brokers.kafka.url import KafkaUrl
@@ -122,16 +122,10 @@ class KafkaSandbox:
         delivered.
         """
         ends = last_stable_offsets(self._config, self.topic)
-        partitions = [TopicPartition(self.topic, number) for number in ends]
-        request = ConsumerGroupTopicPartitions(consumer, partitions)
-        answer = wait_for_result(
-            self._admin.list_consumer_group_offsets([request], request_timeout=REQUEST_TIMEOUT)[consumer]
-        )
+        with _open_reader(self._config, "read_uncommitted", group=consumer) as reader:
+            offsets = fetch_committed(reader, self.topic, ends, REQUEST_TIMEOUT)
 
-        committed = {
-            partition.partition: partition.offset if partition.offset >= 0 else None
-            for partition in answer.topic_partitions
-        }
+        committed = {number: offset if offset >= 0 else None for number, offset in offsets.items()}
         return {
             "group": consumer,
             "committed": committed,
@@ -246,10 +240,10 @@ def last_stable_offsets(config: dict[str, Any], topic: str) -> dict[int, int]:
 
 
 @contextmanager
-def _open_reader(config: dict[str, Any], isolation: str) -> Iterator[Consumer]:
+def _open_reader(config: dict[str, Any], isolation: str, group: str = "pillarbox_lab_reader") -> Iterator[Consumer]:
     overrides = {"enable.partition.eof": True, "fetch.wait.max.ms": 20, "isolation.level": isolation}
     # The client requires a group ID, but the reader never subscribes or commits.
-    reader = create_consumer(KafkaUrl(config, "Kafka"), "pillarbox_lab_reader", FetchSettings(), overrides)
+    reader = create_consumer(KafkaUrl(config, "Kafka"), group, FetchSettings(), overrides)
     try:
         yield reader
     except KafkaException as error:

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import operator
+import os
+import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from confluent_kafka import ConsumerGroupState, ConsumerGroupTopicPartitions, KafkaError, KafkaException, TopicPartition
+from confluent_kafka import ConsumerGroupState, KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import AclOperation, OffsetSpec  # type: ignore[attr-defined]
 
-from pillarbox.brokers.kafka.client import FetchSettings, parse_consumer_url
+from pillarbox.brokers.kafka.client import FetchSettings, create_consumer, explain_creation_errors, parse_consumer_url
 from pillarbox.brokers.kafka.offsets import is_pillarbox_commit
 from pillarbox.brokers.kafka.reader import KafkaReader
+from pillarbox.brokers.kafka.stopped_groups import GroupMemory
 from pillarbox.brokers.kafka.url import KafkaUrl
 from pillarbox.brokers.subscriptions import (
     Destinations,
@@ -21,14 +25,24 @@ from pillarbox.brokers.subscriptions import (
     SubscriptionReport,
     seconds_until,
 )
-from pillarbox.errors import BrokerError, BrokerUnavailableError
+from pillarbox.errors import BrokerError, BrokerUnavailableError, PillarboxError
+from pillarbox.support.process.concurrency import MAX_THREADS, map_concurrently
 
-MAX_GROUPS: Final = 300
-"""Kafka needs a request for each group to tell which topics it reads. Pillarbox's own groups are examined first."""
+_MAX_OTHER_GROUPS: Final = 300
+"""The limit for other applications' groups that are running, or are known to have offsets in our topics."""
+_FILE_LIMIT_PER_CLIENT: Final = 128
+"""A client opens about 15 files with three brokers. Most of the process's limit must remain for its consumers."""
 _MAX_PARTITIONS_READ: Final = 32
 
 _Position = tuple[str, int, int]  # a topic, a partition and an offset
 _Unread = dict[_Position, int]  # the first unread position of each partition with lag, and the partition's end
+_Offsets = Mapping[tuple[str, int], int]  # by topic and partition
+
+
+class _Group(NamedTuple):
+    name: str
+    description: Any  # confluent-kafka's ConsumerGroupDescription
+    commits: list[TopicPartition]  # only for the partitions of our topics in which the group has an offset
 
 
 def read_subscriptions(
@@ -41,8 +55,8 @@ def read_subscriptions(
 ) -> SubscriptionReport:
     """Implement the ``subscriptions`` component of `pillarbox.brokers.BrokerAdapter`."""
     parsed_url = parse_consumer_url(url, config or {}, timeout=timeout)
-    with closing(_GroupReader(parsed_url, timeout)) as reader:
-        return reader.read({destination.name for destination in destinations}, set(consumers))
+    with closing(_GroupReader(parsed_url, set(consumers), timeout)) as reader:
+        return reader.read({destination.name for destination in destinations})
 
 
 def _list_hosts(members: Sequence[Any], sources: set[str]) -> list[str]:
@@ -55,41 +69,127 @@ def _list_hosts(members: Sequence[Any], sources: set[str]) -> list[str]:
     return sorted(hosts)
 
 
+def _list_assigned_topics(description: Any) -> set[str]:
+    return {item.topic for member in description.members for item in member.assignment.topic_partitions}
+
+
+def _choose_client_limit() -> int:
+    """Return how many groups to read at once. Each needs a client of its own."""
+    limit = MAX_THREADS
+    if sys.platform != "win32":
+        limit = min(limit, os.sysconf("SC_OPEN_MAX") // _FILE_LIMIT_PER_CLIENT)
+    return max(2, limit)
+
+
 class _GroupReader(KafkaReader):
-    def __init__(self, url: KafkaUrl, timeout: float) -> None:
+    def __init__(self, url: KafkaUrl, known: set[tuple[str, str]], timeout: float) -> None:
         fetching = FetchSettings(prefetch=1_000, prefetch_bytes=1 << 20)
         super().__init__(url, "pillarbox.browser", fetching, timeout)
         self._deadline = time.monotonic() + timeout
+        self._known = known
+        self._partitions: dict[str, list[int]] = {}  # of our topics: the destinations and the known consumers' sources
+        self._subscriptions: list[Subscription] = []
+        self._unchecked: set[str] = set()  # the groups that may have a subscription which is not in `_subscriptions`
         self._problem = ""
         self._ages: dict[_Position, float | None] = {}  # of the first record from a position on, if it has a timestamp
         self._ends: dict[_Position, int] = {}  # the offset at which reading from a position ended without a record
 
-    def read(self, destinations: set[str], known: set[tuple[str, str]]) -> SubscriptionReport:
+    def read(self, destinations: set[str]) -> SubscriptionReport:
+        if "oauth_cb" in self._clients.url.settings:
+            self._create_clients_concurrently()
         self._clients.connect(self._timeout / 2)
+
         try:
             topics = self._clients.admin().list_topics(timeout=self._remaining).topics
-            wanted = (destinations | {source for _, source in known}) & topics.keys()
-            partitions = {topic: list(topics[topic].partitions) for topic in sorted(wanted)}
+            wanted = (destinations | {source for _, source in self._known}) & topics.keys()
+            self._partitions = {topic: list(topics[topic].partitions) for topic in sorted(wanted)}
+            memory = GroupMemory(self._clients.cluster_id or self._clients.url.redacted, wanted)
 
-            groups = self._list_groups()
-            own = sorted({group for group, topic in known if topic in wanted})
-            names = [*own, *sorted(groups.difference(own))] if wanted else []
-            if len(names) > MAX_GROUPS:
-                self._problem = f"only {MAX_GROUPS} of {len(names):,} consumer groups were examined"
-
-            subscribed = list(self._read_groups(names[:MAX_GROUPS], partitions, known))
+            own = {group for group, topic in self._known if topic in wanted}
+            self._unchecked |= own
+            self._examine(sorted(own), memory)
         except KafkaException as error:
             reason = self._clients.reason(error)
             raise BrokerUnavailableError(f"Kafka at {self._clients.url.redacted}: {reason}.") from error
 
-        searched = [] if self._problem else sorted(destinations & wanted)
-        self._read_first_records([unread for _, unread in subscribed])
+        # No failure from here on may hide the lag of our own groups.
+        try:
+            if destinations and wanted:
+                self._examine_other_groups(own, memory)
+        except KafkaException as error:
+            self._problem = f"the other consumer groups cannot be read: {self._clients.reason(error)}"
+        except BrokerError as error:
+            self._problem = f"the other consumer groups cannot be read: {error.message}"
+
+        return self._build_report(destinations & wanted)
+
+    def _create_clients_concurrently(self) -> None:
+        """Save two seconds. With ``oauth_cb``, confluent-kafka sleeps for a second whenever it creates a client."""
+
+        def create_reader() -> None:
+            self._consumer = self._create_consumer()
+
+        def create_admin() -> None:
+            with explain_creation_errors(self._clients.url):
+                self._clients.admin()
+
+        creators: dict[str, Callable[[], object]] = {
+            "producer": self._clients.producer,
+            "admin": create_admin,
+            "reader": create_reader,
+        }
+        for outcome in map_concurrently(operator.call, creators).values():
+            if isinstance(outcome, PillarboxError):
+                raise outcome
+
+    def _build_report(self, destinations: set[str]) -> SubscriptionReport:
+        problems = [self._problem] if self._problem else []
+        if self._unchecked:
+            example = min(self._unchecked)
+            problems.append(
+                f"{len(self._unchecked):,} of the consumer groups could not be examined, such as {example!r}"
+            )
 
         subscriptions = []
-        for subscription, unread in subscribed:
+        for subscription in self._subscriptions:
             matching = list({subscription.source} & destinations)
-            subscriptions.append(self._add_lag(subscription._replace(destinations=matching), unread))
-        return SubscriptionReport(subscriptions, searched, self._problem)
+            subscriptions.append(subscription._replace(destinations=matching))
+
+        searched = [] if problems else sorted(destinations)
+        return SubscriptionReport(subscriptions, searched, "; ".join(problems))
+
+    def _examine_other_groups(self, own: set[str], memory: GroupMemory) -> None:
+        states = self._list_groups()
+        others = states.keys() - own
+        stopped = {name for name in others if states[name] == ConsumerGroupState.EMPTY}
+        running = others - stopped
+
+        memory.record_running(running)
+        selection = memory.select(sorted(stopped))
+        self._unchecked |= others - selection.without_offsets
+
+        likely_readers = [*selection.with_offsets, *sorted(running)]
+        self._examine(likely_readers[:_MAX_OTHER_GROUPS], memory)
+        self._examine(selection.to_examine, memory)
+
+    def _examine(self, names: list[str], memory: GroupMemory) -> None:
+        """Add the subscriptions of these groups, with their lag. Groups for which no time is left stay unchecked."""
+        if not names or not self._has_time_for_group:
+            return
+
+        descriptions = self._describe_groups(names, memory)
+        groups = self._read_groups(descriptions, memory)
+        readers = [group for group in groups if self._list_sources(group)]
+        if readers:
+            # The end offsets are read after the committed offsets, so that the lag is never negative.
+            starts = self._list_offsets(OffsetSpec.earliest())  # type: ignore[no-untyped-call]
+            ends = self._list_offsets(OffsetSpec.latest())  # type: ignore[no-untyped-call]
+            subscribed = [item for group in readers for item in self._find_unread(group, starts=starts, ends=ends)]
+
+            self._read_first_records([unread for _, unread in subscribed])
+            self._subscriptions += [self._add_lag(subscription, unread) for subscription, unread in subscribed]
+
+        self._unchecked -= {group.name for group in groups}
 
     def _add_lag(self, subscription: Subscription, unread: _Unread) -> Subscription:
         """Return the subscription with the number of its waiting records and the age of the oldest."""
@@ -111,7 +211,12 @@ class _GroupReader(KafkaReader):
     def _remaining(self) -> float:
         return seconds_until(self._deadline)
 
-    def _list_groups(self) -> set[str]:
+    @property
+    def _has_time_for_group(self) -> bool:
+        """The last quarter of the timeout is reserved for the lag of the groups that were already read."""
+        return self._deadline - time.monotonic() > self._timeout / 4
+
+    def _list_groups(self) -> dict[str, ConsumerGroupState]:
         admin = self._clients.admin()
         listing = admin.list_consumer_groups(request_timeout=self._remaining)
         cluster = admin.describe_cluster(request_timeout=self._remaining, include_authorized_operations=True)
@@ -122,65 +227,112 @@ class _GroupReader(KafkaReader):
         for error in listing.result().errors:
             self._problem = f"a broker did not list its consumer groups: {error}"
 
-        return {
-            group.group_id for group in listing.result().valid if not group.group_id.startswith("console-consumer-")
-        }
+        groups = listing.result().valid
+        return {group.group_id: group.state for group in groups if not group.group_id.startswith("console-consumer-")}
 
-    def _read_groups(
-        self, groups: list[str], partitions: Mapping[str, list[int]], known: set[tuple[str, str]]
-    ) -> Iterator[tuple[Subscription, _Unread]]:
-        """Yield each subscription with its unread offsets. The partitions that have the most lag come first."""
-        if not groups:
-            return
-
-        admin = self._clients.admin()
-        commits = dict[str, Any]()
-        descriptions = admin.describe_consumer_groups(groups, request_timeout=self._remaining)
-        for group in groups:
-            request = [ConsumerGroupTopicPartitions(group)]
-            commits |= admin.list_consumer_group_offsets(request, request_timeout=self._remaining)
-
-        errors = {group: commits[group].exception() or descriptions[group].exception() for group in groups}
-        # The end offsets are read after the committed offsets, so that the lag is never negative.
-        starts = self._list_offsets(partitions, OffsetSpec.earliest())  # type: ignore[no-untyped-call]
-        ends = self._list_offsets(partitions, OffsetSpec.latest())  # type: ignore[no-untyped-call]
-
-        for group in groups:
-            if error := errors[group]:
-                self._problem = f"the consumer group {group!r} cannot be read: {error.args[0].str()}"
+    def _describe_groups(self, names: list[str], memory: GroupMemory) -> dict[str, Any]:
+        """Return the descriptions of the groups that may read our topics."""
+        futures = self._clients.admin().describe_consumer_groups(names, request_timeout=self._remaining)
+        descriptions = {}
+        for name in names:
+            try:
+                description = futures[name].result()
+            except KafkaException as error:
+                self._record_failure(name, error.args[0].str(), memory)
                 continue
 
-            description = descriptions[group].result()
-            members = description.members
-            assigned = {item.topic for member in members for item in member.assignment.topic_partitions}
-            offsets = commits[group].result().topic_partitions
-            committed = {(item.topic, item.partition): item.offset for item in offsets if item.offset >= 0}
+            assigned = _list_assigned_topics(description)
+            is_stable = description.state == ConsumerGroupState.STABLE
+            if is_stable and assigned and assigned.isdisjoint(self._partitions):
+                self._unchecked.discard(name)
+            else:
+                descriptions[name] = description
 
-            known_topics = {topic for name, topic in known if name == group}
-            topics = set(assigned or known_topics)
-            # A group keeps its offsets for days after it has unsubscribed from a topic. Its assignment shows that.
-            if not assigned or description.state != ConsumerGroupState.STABLE:
-                topics |= {topic for topic, _ in committed}
+        return descriptions
 
-            is_pillarbox = any(map(is_pillarbox_commit, offsets))  # This also works if it uses another database.
-            for topic in sorted(topics & partitions.keys()):
-                unread = {}
-                for number in partitions[topic]:
-                    start = starts[topic, number]
-                    end = ends[topic, number]
-                    # Without a committed offset, Pillarbox starts at the beginning. Other clients may start at the end.
-                    default = start if is_pillarbox or topic in known_topics else end
-                    position = max(start, committed.get((topic, number), default))
-                    if position < end:
-                        unread[number] = range(position, end)
+    def _read_groups(self, descriptions: Mapping[str, Any], memory: GroupMemory) -> list[_Group]:
+        """Return the groups whose offsets could be read in time."""
+        names = {name: name for name in descriptions}
+        outcomes = map_concurrently(self._read_commits, names, max_threads=_choose_client_limit())
 
-                longest = sorted(unread, key=lambda number: -len(unread[number]))
-                firsts = {(topic, number, unread[number].start): unread[number].stop for number in longest}
-                hosts = _list_hosts(members, {topic, *known_topics})
-                yield Subscription(group, topic, len(hosts), 0, hosts=hosts), firsts
+        groups = []
+        for name, outcome in outcomes.items():
+            if isinstance(outcome, PillarboxError):
+                self._record_failure(name, outcome.message, memory)
+            elif outcome is not None:
+                groups.append(_Group(name, descriptions[name], outcome))
+                memory.record_offsets(name, {commit.topic for commit in outcome})
+                if outcome:
+                    self._unchecked.add(name)  # until its lag is read, even if it was remembered without offsets
 
-    def _list_offsets(self, partitions: Mapping[str, list[int]], spec: Any) -> dict[tuple[str, int], int]:
-        request = {TopicPartition(topic, number): spec for topic, numbers in partitions.items() for number in numbers}
+        memory.record_running([group.name for group in groups if group.description.members])
+        return groups
+
+    def _record_failure(self, group: str, reason: str, memory: GroupMemory) -> None:
+        self._problem = self._problem or f"the consumer group {group!r} cannot be read: {reason}"
+        memory.record_failure(group)
+
+    def _read_commits(self, group: str) -> list[TopicPartition] | None:
+        """Return the group's offsets in our topics, or None if no time is left. The client does not join the group."""
+        if not self._has_time_for_group:
+            return None
+
+        # Never use AdminClient.list_consumer_group_offsets. If the group's coordinator has moved, it ends the process
+        # with SIGSEGV: https://github.com/confluentinc/librdkafka/issues/5040
+        settings = {"isolation.level": "read_uncommitted"}  # Do not wait for offsets in an open transaction.
+        try:
+            with closing(create_consumer(self._clients.url, group, FetchSettings(), settings)) as client:
+                commits = client.committed(self._list_partitions(), timeout=self._remaining / 2)
+        except KafkaException as error:
+            raise BrokerUnavailableError(error.args[0].str()) from error
+
+        for commit in commits:
+            if commit.error:
+                raise BrokerUnavailableError(commit.error.str())
+
+        return [commit for commit in commits if commit.offset >= 0]
+
+    def _list_known_sources(self, group: _Group) -> set[str]:
+        return {topic for name, topic in self._known if name == group.name}
+
+    def _list_sources(self, group: _Group) -> list[str]:
+        """Return those of our topics that the group reads."""
+        assigned = _list_assigned_topics(group.description)
+        topics = set(assigned or self._list_known_sources(group))
+        # A group keeps its offsets for days after it has unsubscribed from a topic. Its assignment shows that.
+        if not assigned or group.description.state != ConsumerGroupState.STABLE:
+            topics |= {commit.topic for commit in group.commits}
+        return sorted(topics & self._partitions.keys())
+
+    def _find_unread(
+        self, group: _Group, *, starts: _Offsets, ends: _Offsets
+    ) -> Iterator[tuple[Subscription, _Unread]]:
+        """Yield each subscription with its unread offsets. The partitions that have the most lag come first."""
+        committed = {(commit.topic, commit.partition): commit.offset for commit in group.commits}
+        known_topics = self._list_known_sources(group)
+        is_pillarbox = any(map(is_pillarbox_commit, group.commits))  # This also works if it uses another database.
+
+        for topic in self._list_sources(group):
+            unread = {}
+            for number in self._partitions[topic]:
+                start = starts[topic, number]
+                end = ends[topic, number]
+                # Without a committed offset, Pillarbox starts at the beginning. Other clients may start at the end.
+                default = start if is_pillarbox or topic in known_topics else end
+                position = max(start, committed.get((topic, number), default))
+                if position < end:
+                    unread[number] = range(position, end)
+
+            longest = sorted(unread, key=lambda number: -len(unread[number]))
+            firsts = {(topic, number, unread[number].start): unread[number].stop for number in longest}
+            hosts = _list_hosts(group.description.members, {topic, *known_topics})
+            yield Subscription(group.name, topic, len(hosts), 0, hosts=hosts), firsts
+
+    def _list_partitions(self) -> list[TopicPartition]:
+        return [TopicPartition(topic, number) for topic, numbers in self._partitions.items() for number in numbers]
+
+    def _list_offsets(self, spec: Any) -> _Offsets:
+        request = dict.fromkeys(self._list_partitions(), spec)
         futures = self._clients.admin().list_offsets(request, request_timeout=self._remaining)
         return {(key.topic, key.partition): future.result().offset for key, future in futures.items()}
 
@@ -195,6 +347,10 @@ class _GroupReader(KafkaReader):
 
     def _read_first_records(self, subscriptions: Sequence[_Unread]) -> None:
         """Fill `_ages` and `_ends`."""
+        # A result for an earlier group would make `_choose_positions` skip partitions with older records.
+        self._ages.clear()
+        self._ends.clear()
+
         positions = self._choose_positions(subscriptions)
         try:
             while positions:
