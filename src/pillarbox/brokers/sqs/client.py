@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from queue import Empty, SimpleQueue
 from typing import Any, Final, Literal, NamedTuple, TypeVar
+from urllib.request import getproxies
 
 import boto3
 from botocore import exceptions
@@ -16,7 +17,7 @@ from botocore.config import Config
 from botocore.loaders import Loader
 from botocore.session import get_session
 
-from pillarbox.brokers.url import parse_broker_url, refuse_unknown_options
+from pillarbox.brokers.url import add_proxy_advice, parse_broker_url, refuse_unknown_options
 from pillarbox.errors import AccessDeniedError, BrokerError, BrokerUnavailableError, InvalidUrlError, SourceMissingError
 from pillarbox.support.process.background_work import create_thread
 
@@ -163,6 +164,7 @@ class Client:
         )
         self._lock = threading.Lock()
         self._client: Any = None
+        self._endpoint = ""  # known once there is a client, because AWS's own settings can choose it
 
     def request(self, operation: str, subject: str, **parameters: Any) -> dict[str, Any]:
         """Call a boto3 method. ``subject`` is the queue or topic, for error messages. Raise only `RequestError`."""
@@ -175,7 +177,10 @@ class Client:
 
             # Only boto3's own retries are turned off. Its note about them would suggest that Pillarbox has given up.
             text = str(error).replace(" (reached max retries: 0)", "") or type(error).__name__
-            raise self.error(cause, subject, text.removesuffix(".") + ".") from error
+            text = text.removesuffix(".") + "."
+            if isinstance(error, _NETWORK_ERRORS):
+                text = add_proxy_advice(text, self._endpoint)
+            raise self.error(cause, subject, text) from error
 
         return response
 
@@ -235,6 +240,13 @@ class Client:
                 )
                 core.register_component("data_loader", _shared_loader())
                 client = session.client(self._service, endpoint_url=self.url.endpoint, config=self._config)
+                self._endpoint = client.meta.endpoint_url
+                if self._endpoint.startswith("http:") and "http" in getproxies():
+                    # A proxy could read the events and the session token in a plain request.
+                    client.close()
+                    without_proxy = self._config.merge(Config(proxies={}))
+                    client = session.client(self._service, endpoint_url=self._endpoint, config=without_proxy)
+
                 self._client = client
 
             return client

@@ -20,6 +20,7 @@ from zipfile import ZipFile
 
 from pillarbox.brokers.url import (
     TLS_OPTIONS,
+    add_proxy_advice,
     load_tls_context,
     open_url,
     parse_broker_url,
@@ -157,9 +158,8 @@ class ConnectClient:
             with error_response:
                 return error_response.code, error_response.read()
         except (OSError, HTTPException) as error:
-            raise KafkaConnectUnavailableError(
-                f"{self.redacted_url} does not respond: {getattr(error, 'reason', error)}."
-            ) from error
+            message = f"{self.redacted_url} does not respond: {getattr(error, 'reason', error)}."
+            raise KafkaConnectUnavailableError(add_proxy_advice(message, self._base_url)) from error
 
 
 def _is_rebalancing(status: int, text: bytes) -> bool:

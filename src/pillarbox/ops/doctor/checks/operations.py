@@ -13,7 +13,7 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from pillarbox.brokers.url import open_url
+from pillarbox.brokers.url import add_proxy_advice, open_url
 from pillarbox.core.relay.store import OutageCause
 from pillarbox.db import modes
 from pillarbox.errors import ConfigError, PrometheusUnavailableError
@@ -236,5 +236,6 @@ def _query_prometheus(context: CheckContext, path: str, response_type: type[_Res
         with open_url(f"{url.rstrip('/')}/api/v1/{path}", timeout=REQUEST_TIMEOUT) as response:
             return msgspec.json.decode(response.read(_MAX_RESPONSE_BYTES), type=response_type).data
     except (OSError, ValueError, HTTPException, msgspec.DecodeError) as error:
-        unavailable = PrometheusUnavailableError(f"The request to Prometheus at {url} failed: {error}.")
+        message = f"The request to Prometheus at {url} failed: {error}."
+        unavailable = PrometheusUnavailableError(add_proxy_advice(message, url))
         raise context.failures.record_unavailable(url, unavailable) from error
