@@ -73,6 +73,25 @@ def test_a_bad_database_url_is_refused_by_every_command(inline: Inline, command:
     assert "s3cret" not in result.err
 
 
+@pytest.mark.parametrize("command", NEEDS_DATABASE, ids=" ".join)
+@pytest.mark.parametrize("scheme", ["mysql", "postgresql"])
+def test_an_unknown_driver_option_is_named_by_every_command(inline: Inline, command: list[str], scheme: str) -> None:
+    result = inline.run(*command, env=with_database(f"{scheme}://u:s3cret@{CLOSED_PORT}/db?useSSL=false"))
+    assert result.code == 3
+    result.assert_stderr("error [PB-002]", "the option 'useSSL'", "fix: ")
+    assert "s3cret" not in result.err
+
+
+@pytest.mark.parametrize(
+    ("name", "suggestion"),
+    [("replay", "'failures replay'"), ("list", "'failures list' or 'effects list'"), ("relai", "'relay'")],
+)
+def test_an_unknown_command_suggests_the_intended_one(inline: Inline, name: str, suggestion: str) -> None:
+    result = inline.run(name)
+    assert result.code == 2
+    result.assert_stderr(f"Did you mean {suggestion}?")
+
+
 def test_invalid_broker_url_is_rejected(cli: Cli, shop: Shop) -> None:
     result = cli.run("relay", env=shop.env | {"PILLARBOX_BROKER": "ftp://u:s3cret@h"})
     assert result.code == 3

@@ -19,6 +19,7 @@ from pillarbox.db.connections.pooler import leads_to_pooler
 from pillarbox.db.connections.tls import MysqlConnector
 from pillarbox.db.drivers import private_async_mysql, private_asyncpg, private_pymysql
 from pillarbox.db.drivers.private_sqlalchemy import copy_engine_without_pool, customize_connecting
+from pillarbox.db.errors import connect_with_known_options
 from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.db")
@@ -70,6 +71,8 @@ def copy_engine_with_timeouts(engine: Engine) -> Engine:
     connect: Callable[..., Any] = dialect.connect
     if dialect.driver in _MYSQL_DRIVERS:
         connect = partial(MysqlConnector(dialect).connect, connect)
+    else:
+        connect = partial(connect_with_known_options, connect)
 
     customize_connecting(copy, timeout_arguments(dialect.driver), connect)
     return copy

@@ -12,11 +12,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final
 from uuid import uuid4
 
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.pool import ConnectionPoolEntry
+
+from pillarbox.db.errors import connect_with_known_options
 
 # Keys in Connection.info
 _SETUP_SQL_KEY: Final = "pillarbox.settings"
@@ -41,7 +44,7 @@ def support_poolers(engine: Engine, connect: Callable[..., Any] | None = None) -
         engine: A PostgreSQL engine.
         connect: Opens a connection. Defaults to the driver's ``connect``.
     """
-    open_connection = connect or engine.dialect.loaded_dbapi.connect
+    open_connection = partial(connect_with_known_options, connect or engine.dialect.loaded_dbapi.connect)
     options_rejected = False
 
     @event.listens_for(engine, "do_connect")

@@ -21,6 +21,7 @@ from sqlalchemy import Connection, Dialect, Engine, event
 
 from pillarbox.db.connections.credentials import resolve_credentials
 from pillarbox.db.drivers.private_sqlalchemy import get_pool_entry, wrap_connect
+from pillarbox.db.errors import connect_with_known_options
 from pillarbox.errors import ConfigError
 
 MYSQL_MODES: Final = {
@@ -97,7 +98,7 @@ class MysqlConnector:
         driver = self._dialect.driver
         tls = read_mysql_tls(parameters, driver)
         parameters = {name: value for name, value in parameters.items() if not _is_tls_option(name)}
-        connect = partial(connect, *arguments, **parameters)
+        connect = partial(connect_with_known_options, connect, *arguments, **parameters)
 
         if driver == "mysqldb":
             return connect(**_mysqlclient_arguments(tls, self._dialect.loaded_dbapi.version_info[0]))
