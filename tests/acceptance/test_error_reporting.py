@@ -84,7 +84,11 @@ def test_an_unknown_driver_option_is_named_by_every_command(inline: Inline, comm
 
 @pytest.mark.parametrize(
     ("name", "suggestion"),
-    [("replay", "'failures replay'"), ("list", "'failures list' or 'effects list'"), ("relai", "'relay'")],
+    [
+        ("replay", "'failures replay'"),
+        ("list", "'failures list' or 'effects list' or 'lab list'"),
+        ("relai", "'relay'"),
+    ],
 )
 def test_an_unknown_command_suggests_the_intended_one(inline: Inline, name: str, suggestion: str) -> None:
     result = inline.run(name)
