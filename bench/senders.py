@@ -17,7 +17,7 @@ from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.schema import outbox_event
 from pillarbox.ops.debezium.connect import ConnectClient
 from pillarbox.ops.debezium.manager import ConnectorManager
-from pillarbox.ops.debezium.settings import NO_LOCK, ConnectorOptions
+from pillarbox.ops.debezium.settings import ConnectorOptions
 from services.own_connect import delete_topics_of
 
 WARM_UP_EVENTS: Final = 2
@@ -25,10 +25,10 @@ WARM_UP_EVENTS: Final = 2
 
 _BATCHING: Final = {"producer.override.linger.ms": "50", "producer.override.batch.size": "1000000"}
 DEBEZIUM: Final = {
-    "tuned": ConnectorOptions(tuned=True, overrides=NO_LOCK),
+    "tuned": ConnectorOptions(tuned=True, outbox_is_idle=True),
     # Batching drains a backlog faster but increases latency.
-    "batching": ConnectorOptions(tuned=True, overrides=NO_LOCK | _BATCHING),
-    "untuned": ConnectorOptions(tuned=False, overrides=NO_LOCK),
+    "batching": ConnectorOptions(tuned=True, overrides=_BATCHING, outbox_is_idle=True),
+    "untuned": ConnectorOptions(tuned=False, outbox_is_idle=True),
 }
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -46,6 +47,22 @@ def run_until_signaled(work: Callable[[], object], stop: Callable[[], None], tim
 
     if errors:
         raise errors[0]
+
+
+@contextmanager
+def exit_on_signals() -> Iterator[None]:
+    """Raise SystemExit in the block on SIGTERM or SIGINT, so that the block can undo its changes.
+
+    Outside the main thread, where Python does not allow signal handlers, this does nothing.
+    """
+    stop_signals = StopSignals(lambda number: sys.exit(128 + number))
+    if threading.current_thread() is threading.main_thread():
+        stop_signals.install()
+
+    try:
+        yield
+    finally:
+        stop_signals.uninstall()
 
 
 def _supervise_thread(thread: threading.Thread, signals: list[int], stop: Callable[[], None], timeout: float) -> None:

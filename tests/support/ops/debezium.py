@@ -10,6 +10,7 @@ from sqlalchemy import Engine
 
 from pillarbox import Event, Outbox
 from pillarbox.db.connections.engines import create_own_engine
+from pillarbox.db.dialects import is_mariadb
 from pillarbox.db.migrations.install import install
 from pillarbox.ops.debezium.connect import ConnectClient, Connector
 from pillarbox.ops.debezium.manager import ConnectorManager
@@ -43,8 +44,11 @@ class DebeziumHarness:
         return result
 
     def register(self, *options: str, code: int = 0, lock: bool = False) -> Finished:
-        """Register the connector. Use ``lock=True`` only on a dedicated server, because the snapshot lock is global."""
-        options += () if lock else ("--set", "snapshot.locking.mode=none")
+        """Register the connector. The lock is global, so ``lock=True`` and MariaDB need a dedicated server."""
+        with self.engine.connect() as connection:
+            if not lock and not is_mariadb(connection):
+                options += ("--set", "snapshot.locking.mode=none")
+
         return self.debezium("register", "--set", "heartbeat.interval.ms=500", *options, code=code)
 
     def problems(self) -> dict[str, str]:

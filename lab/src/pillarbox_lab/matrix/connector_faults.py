@@ -23,7 +23,7 @@ from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.debezium.connect import PLUGIN_CLASS, ConnectClient, Connector
 from pillarbox.ops.debezium.manager import ConnectorManager
 from pillarbox.ops.debezium.receipts import write_receipts
-from pillarbox.ops.debezium.settings import NO_LOCK, NO_LOSS, ConnectorOptions, bootstrap_servers
+from pillarbox.ops.debezium.settings import NO_LOSS, ConnectorOptions, bootstrap_servers
 from pillarbox.support.text.i18n import gettext
 from pillarbox_lab.connect_worker import LocalWorker
 from pillarbox_lab.errors import LabError
@@ -104,18 +104,21 @@ class _Workers:
             "producer.override.bootstrap.servers": bootstrap_servers(broker_url),
             "schema.history.internal.kafka.topic": f"{self._topic}.history",
             "topic.heartbeat.prefix": f"{self._topic}.heartbeat",
-            **(_POSTGRES_OVERRIDES if self._cell.database.name == "postgres" else NO_LOCK),
+            **(_POSTGRES_OVERRIDES if self._cell.database.name == "postgres" else {}),
         }
         connect = self.connector.connect
-        options = ConnectorOptions(plugin=PLUGIN_CLASS in connect.plugins(), overrides=overrides)
+        options = ConnectorOptions(plugin=PLUGIN_CLASS in connect.plugins(), overrides=overrides, outbox_is_idle=True)
         manager = ConnectorManager(engine, connect, self.connector.name)
-        manager.register(ResolvedBroker.of(self._cell.broker.url), options)
+
+        # `register` cannot wait for the snapshot, because these workers store no offset while they run.
+        read_from_snapshot, read_from_log, after_restart = warm_up
+        send_alarms(self._cell, self._cell.key.strategy, [read_from_snapshot])
+        manager.register(ResolvedBroker.of(self._cell.broker.url), options, timeout=None)
+        self._wait_for_records([read_from_snapshot])
 
         settings = {"version": connect.plugins()[manager.table.kind.connector_class], **NO_LOSS, **_WORKER_CONFIG}
         self._cell.connector_settings = {f"connector.{name}": value for name, value in settings.items()}
 
-        read_from_snapshot, read_from_log, after_restart = warm_up
-        self.deliver([read_from_snapshot])
         self.deliver([read_from_log])
 
         self.connector.stop()  # This stores the offset.

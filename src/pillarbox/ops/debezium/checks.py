@@ -29,7 +29,17 @@ _SKIP_CAUSES: Final = (
     "Debezium skips events of a MySQL or MariaDB session whose binlog_format is not ROW or whose sql_log_bin is 0, and"
     " events that were written while a PostgreSQL publication lacked the table or had a row filter."
 )
+_GLOBAL_LOCK_FIX: Final = (
+    "The snapshot did not get the global read lock. Check that the user has the RELOAD privilege, and run `pillarbox"
+    " debezium register` while no long query is running. Amazon RDS and Aurora forbid that lock. With MySQL there, set"
+    " gtid_mode=ON and add `--set snapshot.locking.mode=none` (not tested on AWS). With MariaDB there, use a relay."
+)
 _FIXES_BY_ERROR_TEXT: Final = {
+    # Without the global lock, Debezium tries to lock only the event table. Either that fails too, or the snapshot's
+    # query does, because it reads other tables.
+    "LOCK TABLES": _GLOBAL_LOCK_FIX,
+    "Lock wait timeout exceeded": _GLOBAL_LOCK_FIX,
+    "RELOAD": _GLOBAL_LOCK_FIX,
     "no longer available on the server": _SNAPSHOT_FIX,
     "history topic is missing": _SNAPSHOT_FIX,
     "same server_uuid/server_id": "Another replica has the same ID. Register with --set database.server.id=NUMBER.",
@@ -101,6 +111,12 @@ def find_problems(status: ConnectorStatus) -> list[Problem]:
     return sorted(problems, key=lambda problem: not problem.fatal)
 
 
+def describe_failure(failure: str) -> Problem:
+    """Describe a failed task. ``failure`` is the text of its exceptions."""
+    fixes = (fix for text, fix in _FIXES_BY_ERROR_TEXT.items() if text in failure)
+    return Problem("task-failed", failure, next(fixes, f"Remove the cause. {_REGISTER_FIX}"))
+
+
 def describe_skipped(skipped: SkippedEvents) -> Problem:
     """Describe events that the connector has moved past in the log without publishing them."""
     return Problem(
@@ -150,8 +166,7 @@ def _find_connector_problems(status: ConnectorStatus) -> Iterator[Problem]:
         return
 
     if state.failure:
-        fixes = (fix for text, fix in _FIXES_BY_ERROR_TEXT.items() if text in state.failure)
-        yield Problem("task-failed", state.failure, next(fixes, f"Remove the cause. {_REGISTER_FIX}"))
+        yield describe_failure(state.failure)
     elif state.task != "RUNNING":
         message = f"The connector is {state.connector}, and its task is {state.task or 'missing'}."
         yield Problem("not-running", message, _REGISTER_FIX)

@@ -215,9 +215,14 @@ class Connector:
         """Replace the connector's configuration. If Kafka Connect rejects it, nothing changes."""
         self._call("PUT", "/config", dict(settings))
 
+    def resume(self) -> None:
+        """Resume the connector, and wait until its task has started or failed."""
+        self._call("PUT", "/resume")
+        self._wait_until(self._has_started_or_failed, "start")
+
     def start(self) -> None:
         """Resume the connector and wait until its task is running."""
-        self._call("PUT", "/resume")
+        self.resume()
         self._wait_until(self.is_running, "start")
 
     def is_running(self) -> bool:
@@ -243,6 +248,10 @@ class Connector:
         self.stop()
         self.reset_offset()
         self._call("DELETE", "")
+
+    def _has_started_or_failed(self) -> bool:
+        state = self.state()
+        return state is not None and (state.task == "RUNNING" or bool(state.failure))
 
     def _is_stopped(self) -> bool:
         state = self.state()

@@ -16,6 +16,9 @@ from pillarbox.errors import ConfigError
 Offset = Mapping[str, Any]
 """A connector's position in the database's transaction log, in the form in which Kafka Connect stores it."""
 
+LOCKING_MODE: Final = "snapshot.locking.mode"
+"""The connector setting that selects the snapshot's lock."""
+
 # If the application's TLS options are unknown, the error message shows this text instead of their names.
 UNKNOWN_TLS_OPTIONS: Final = ("those in the application's own connect function",)
 
@@ -92,6 +95,20 @@ class DatabaseKind(ABC):
     @abstractmethod
     def read_end_offset(self, connection: Connection) -> int:
         """Return a position in the log after all commits so far, in the form of `parse_offset`."""
+
+    def locking_settings(self, overrides: Mapping[str, str]) -> dict[str, str]:
+        """Return the settings that the snapshot needs with the lock that ``overrides`` selects."""
+        return {}
+
+    def check_locking_mode(self, connection: Connection, overrides: Mapping[str, str]) -> None:  # noqa: B027
+        """Raise ConfigError (PB-001) if the snapshot could skip events with the lock that ``overrides`` selects.
+
+        PostgreSQL needs no lock, because a new replication slot provides a snapshot that matches its position.
+        """
+
+    def snapshot_blocks_writes(self, settings: Mapping[str, str]) -> bool:
+        """Return True if a snapshot with these connector settings blocks all writes on the server."""
+        return False
 
     def drop_slot(self, connection: Connection, name: str) -> None:  # noqa: B027 - only PostgreSQL has slots
         """Drop the connector's replication slot and its publication."""

@@ -6,7 +6,7 @@ The connector's replication slot on PostgreSQL has the same name as the connecto
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -34,6 +34,7 @@ from pillarbox.errors import (
     LogMisconfiguredError,
     LogPositionLostError,
     MigrationLockedError,
+    PillarboxError,
     UnsupportedWithDebeziumError,
 )
 from pillarbox.ops.debezium import checks, receipts
@@ -43,9 +44,12 @@ from pillarbox.ops.debezium.databases import CapturedTable, ConnectorLog, Offset
 from pillarbox.ops.debezium.mysql import Mariadb, Mysql
 from pillarbox.ops.debezium.postgres import Postgres
 from pillarbox.ops.debezium.settings import ConnectorOptions, connector_name, connector_settings, required_settings
+from pillarbox.support.text.logs import get_logger
+
+_log = get_logger("pillarbox.debezium")
 
 SWITCH_TIMEOUT: Final = 60.0
-"""Seconds for which the switch to Debezium waits for open transactions."""
+"""Seconds for which a switch to Debezium or back waits for open transactions and locks."""
 
 _KINDS: Final = {"PostgreSQL": Postgres(), "MySQL": Mysql(), "MariaDB": Mariadb()}
 
@@ -109,66 +113,154 @@ class ConnectorManager:
         self.table, self.name = self._transactions.read(partial(identify_connector, name=name))
         self.connector = Connector(connect, self.name)
 
-    def register(self, broker: ResolvedBroker, options: ConnectorOptions, *, snapshot: bool = False) -> None:
+    def register(
+        self, broker: ResolvedBroker, options: ConnectorOptions, *, snapshot: bool = False, timeout: float | None = 900
+    ) -> None:
         """Switch the outbox from the relays to the connector, or restart the connector.
 
-        If the switch fails, the relays continue.
+        A connector that has no position in the log starts with a snapshot. If the snapshot fails or this call is
+        interrupted, the connector is deleted and the relays continue.
 
         Args:
             broker: The Kafka cluster.
             options: Options for the connector's configuration.
             snapshot: Discard the connector's offset, and start with all events that have no receipt.
+            timeout: Seconds to wait for the end of the snapshot. With None, the caller must verify the snapshot.
 
         Raises:
+            ConfigError: An override could alter or lose records (PB-001).
+            ConnectorFailedError: The connector has failed, or its snapshot has not finished in time (PB-113).
             LogMisconfiguredError: The server's log cannot be read (PB-101).
             LogPositionLostError: The connector's position is lost, and ``snapshot`` is False (PB-102).
             MigrationLockedError: A transaction stayed open for too long (PB-009).
             UnsupportedWithDebeziumError: Some events need a relay (PB-114).
         """
         settings = connector_settings(self.name, self.table, self._engine.url, broker, options)
-        is_switch = self._transactions.read(read_connector) is None
-        if is_switch:
+        self._transactions.read(partial(self.table.kind.check_locking_mode, overrides=options.overrides))
+        if self._transactions.read(read_connector) is None:
             self._transactions.read(_check_relays_can_stop)
 
         self._run_in_autocommit(self.table.kind.check_server)
-        _check_can_register(self.status(), snapshot=snapshot or is_switch)
+        status = self.status()
+        # If an earlier call was killed, the outbox may be switched to a connector that never finished its snapshot.
+        is_switch = not status.is_publisher or parse_offset(status.offset) is None
+        needs_snapshot = snapshot or is_switch
+        _check_can_register(status, snapshot=needs_snapshot)
         _check_plugins(self.connector.connect, settings)
 
-        is_new = self.connector.settings() is None
-        if is_new:
+        if needs_snapshot and self.table.kind.snapshot_blocks_writes(settings):
+            _log.warning(
+                "the snapshot takes a global read lock, which blocks all writes on the database server,"
+                " usually for a few seconds; a long query prolongs that"
+            )
+
+        if self.connector.settings() is None:
             self.connector.create(settings)
         else:
             self.connector.configure(settings)
 
-        self.connector.stop()
-        if snapshot or is_switch or is_new:  # Kafka Connect may still have the offset of an earlier connector.
-            self.connector.reset_offset()
-            self._run_in_autocommit(partial(self.table.kind.drop_slot, name=self.name))
-
-        if is_switch:
-            self._switch_from_relays()
+        if needs_snapshot:
+            self._start_with_snapshot(is_switch=is_switch, timeout=timeout)
         else:
+            _log.info("waiting for the connector %s to restart", self.name)
+            self.connector.stop()
             self.connector.start()
 
-    def _switch_from_relays(self) -> None:
-        """Start the connector only when no transaction can commit an event that it would publish wrongly."""
-        wait = partial(self.table.kind.wait_for_open_transactions, timeout=SWITCH_TIMEOUT)
+    def _start_with_snapshot(self, *, is_switch: bool, timeout: float | None) -> None:
         try:
-            self._run_in_autocommit(wait)  # The relays still publish while a long transaction delays the switch.
-            self._stop_relays()
-            self._run_in_autocommit(wait)
-            self._transactions.read(_check_relays_can_stop)
-            self.connector.start()
+            self.connector.stop()
+            self.connector.reset_offset()  # Even a new connector inherits the offset of an earlier one with its name.
+            self._run_in_autocommit(partial(self.table.kind.drop_slot, name=self.name))
+            if is_switch:
+                self._stop_relays()
+
+            _log.info("waiting for the connector %s to start", self.name)
+            if timeout is None:
+                self.connector.start()
+            else:
+                self.connector.resume()
+                self._wait_for_snapshot(timeout)
         except BaseException:
-            self._transactions.write(use_relays)  # This comes first, because Kafka Connect may be unavailable.
-            self.remove()
+            self._undo_registration()
             raise
 
     def _stop_relays(self) -> None:
+        """Make the relays idle. Return when no transaction can commit an event that Debezium would publish wrongly."""
+        _log.info("waiting for open transactions")
+        wait = partial(self.table.kind.wait_for_open_transactions, timeout=SWITCH_TIMEOUT)
+        self._run_in_autocommit(wait)  # The relays still publish while a long transaction delays the switch.
+        self._change_mode(partial(use_connector, name=self.name))
+        self._run_in_autocommit(wait)
+        self._transactions.read(_check_relays_can_stop)
+
+    def _wait_for_snapshot(self, timeout: float) -> None:
+        """Wait for a stored offset after the snapshot. Kafka has then acknowledged all of the snapshot's records.
+
+        The task is RUNNING even before its snapshot begins. The loop does not query the database, where the snapshot's
+        lock can block reads too.
+        """
+        _log.info(
+            "waiting up to %g s for the snapshot to finish; Kafka Connect reports that once a minute by default",
+            timeout,
+        )
+        deadline = time.monotonic() + timeout
+        while parse_offset(self.connector.offset()) is None:
+            self._check_snapshot_can_finish()
+            if time.monotonic() > deadline:
+                raise ConnectorFailedError(
+                    f"The connector {self.name} has not finished its snapshot within {timeout:g} s.",
+                    fix="Look for errors in the worker's log. If there are none, increase --timeout. It must be longer"
+                    " than the snapshot plus the worker's offset.flush.interval.ms.",
+                )
+
+            time.sleep(1.0)
+
+        self._read_offset_or_fail()  # The connector may have failed when it began to read the log.
+
+    def _check_snapshot_can_finish(self) -> None:
+        state = self.connector.state()
+        if state is not None and state.failure:
+            problem = checks.describe_failure(state.failure)
+            raise ConnectorFailedError(f"The connector {self.name} has failed: {problem.message}", fix=problem.fix)
+
+        if state is None or state.connector in ("STOPPED", "PAUSED"):
+            raise ConnectorFailedError(
+                f"Someone stopped, paused or deleted the connector {self.name} during its snapshot.",
+                fix="Run the command again.",
+            )
+
+    def _undo_registration(self) -> None:
+        """Let the relays continue, and delete the connector. Log a failure, so that it does not hide the first one."""
+        _log.warning("the registration has not finished: switching the outbox back to the relays")
+        try:
+            self._transactions.write(use_relays)  # This comes first, because Kafka Connect may not respond.
+        except PillarboxError as error:  # The snapshot's global lock blocks this write, for example.
+            _log.info("deleting the connector first, because the outbox cannot be switched yet: %s", error.message)
+
+        try:
+            try:
+                self._delete_connector()
+            finally:
+                self._change_mode(use_relays)
+                _log.warning("relays publish the outbox; start them if they are not running")
+
+            self._run_in_autocommit(partial(self.table.kind.drop_slot, name=self.name))
+        except PillarboxError as error:
+            _log.error(
+                "the registration was not completely undone, so run `pillarbox debezium remove --name %s`: %s",
+                self.name,
+                error.message,
+            )
+
+    def _delete_connector(self) -> None:
+        if self.connector.settings() is not None:
+            self.connector.delete()
+
+    def _change_mode(self, change: Callable[[Connection], None]) -> None:
         deadline = time.monotonic() + SWITCH_TIMEOUT
         while True:
             try:
-                return self._transactions.write(partial(use_connector, name=self.name))
+                return self._transactions.write(change)
             except DatabaseBusyError as error:
                 if time.monotonic() > deadline:
                     raise MigrationLockedError(
@@ -251,8 +343,7 @@ class ConnectorManager:
 
     def remove(self) -> None:
         """Delete the connector, its offset and its slot, and let the relays publish the events without a receipt."""
-        if self.connector.settings() is not None:
-            self.connector.delete()
+        self._delete_connector()
         switch_to_relays(self._engine, self.name)
 
     def _catch_up_and_write_receipts(self, reader: TopicReader, timeout: float) -> int:

@@ -17,8 +17,9 @@ from pillarbox.db.dialects import is_mariadb
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.inspection import is_multi_primary
 from pillarbox.db.raw_sql import fetch, fetch_value
-from pillarbox.errors import LogMisconfiguredError
+from pillarbox.errors import ConfigError, LogMisconfiguredError
 from pillarbox.ops.debezium.databases import (
+    LOCKING_MODE,
     UNKNOWN_TLS_OPTIONS,
     CapturedTable,
     ConnectorLog,
@@ -43,6 +44,17 @@ _REQUIRED_IN_CLUSTER: Final = {
     "log_slave_updates": ("ON", "add log_slave_updates to the options of every node, and restart them."),
 }
 
+# The locking modes that run FLUSH TABLES WITH READ LOCK. Percona's backup lock does not block InnoDB's commits.
+_GLOBAL_LOCK_MODES: Final = ("minimal", "extended")
+# The prefixes of the settings that can change the snapshot's isolation level, or make the connector ignore GTIDs.
+_UNSAFE_WITHOUT_LOCK: Final = (
+    "database.initial.statements",
+    "database.sessionVariables",
+    "driver.initial.statements",
+    "driver.sessionVariables",
+    "gtid.",
+)
+
 
 class Mysql(DatabaseKind):
     connector_class = "io.debezium.connector.mysql.MySqlConnector"
@@ -54,16 +66,25 @@ class Mysql(DatabaseKind):
             "database.include.list": re.escape(table.database),
             # The server treats the connector as a replica. Replicas with the same ID disconnect each other.
             "database.server.id": str(2**30 + zlib.crc32(name.encode()) % 2**30),
-            # This lock makes the snapshot match the log position. Without the lock, MySQL's snapshot at REPEATABLE READ
-            # is seconds older than the position, and the events in between are never published.
-            "snapshot.locking.mode": "minimal",
-            "database.initial.statements": "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
+            LOCKING_MODE: "minimal",  # The global read lock makes the snapshot match the log position.
             "include.schema.changes": "false",
             "schema.history.internal.kafka.bootstrap.servers": bootstrap,
             "schema.history.internal.kafka.topic": f"{name}.history",
             "schema.history.internal.store.only.captured.tables.ddl": "true",
             "schema.history.internal.store.only.captured.databases.ddl": "true",
         }
+
+    def locking_settings(self, overrides: Mapping[str, str]) -> dict[str, str]:
+        if overrides.get(LOCKING_MODE) == "none":
+            return self._no_lock_settings()
+
+        lock_timeout = overrides.get("snapshot.lock.timeout.ms", "10000")  # Debezium's default
+        if not lock_timeout.isdecimal():
+            raise ConfigError(f"snapshot.lock.timeout.ms is {lock_timeout!r}.", fix="Use a number of milliseconds.")
+
+        # A stopping task must outlast its snapshot's wait for the global lock. Otherwise Debezium 3.6 closes the
+        # connection too early. The snapshot then opens another one, locks the event table, and never unlocks it.
+        return {"executor.shutdown.timeout.ms": str(int(lock_timeout) + 10_000)}
 
     def tls_settings(self, tls: Tls | None, broker: ResolvedBroker, overrides: Mapping[str, str]) -> dict[str, str]:
         # Only the mode can be translated, because Java reads key stores instead of PEM files.
@@ -109,6 +130,41 @@ class Mysql(DatabaseKind):
         with _explain_missing_privileges(connection):
             _check_database_is_logged(connection)
 
+    def check_locking_mode(self, connection: Connection, overrides: Mapping[str, str]) -> None:
+        """Require the global read lock, unless the connector can start from MySQL's set of executed GTIDs.
+
+        A transaction is written to the binary log before it becomes visible. Without the lock, it can therefore be
+        before the connector's file position, and still be missing from the snapshot. MySQL adds a transaction to
+        ``gtid_executed`` only when it is visible, so a connector that starts from that set receives it.
+        """
+        mode = overrides.get(LOCKING_MODE)
+        if mode is None or mode in _GLOBAL_LOCK_MODES:
+            return
+
+        if mode != "none" or is_mariadb(connection):
+            raise ConfigError(
+                f"With {LOCKING_MODE}={mode}, the snapshot could skip events on this server.",
+                fix="Remove it from the --set options. Only MySQL with gtid_mode=ON can do without the global read"
+                f" lock, with {LOCKING_MODE}=none.",
+            )
+
+        gtid_mode = fetch_value(connection, "SELECT @@GLOBAL.gtid_mode")
+        if gtid_mode != "ON":
+            raise ConfigError(
+                f"With {LOCKING_MODE}=none, the snapshot could skip events, because gtid_mode is {gtid_mode}.",
+                fix="Remove it from the --set options, or set gtid_mode=ON on the server.",
+            )
+
+        for name in overrides:
+            if name.startswith(_UNSAFE_WITHOUT_LOCK):
+                raise ConfigError(
+                    f"With both {LOCKING_MODE}=none and {name}, the snapshot could skip events.",
+                    fix="Remove one of them from the --set options.",
+                )
+
+    def snapshot_blocks_writes(self, settings: Mapping[str, str]) -> bool:
+        return settings[LOCKING_MODE] in _GLOBAL_LOCK_MODES
+
     def read_end_offset(self, connection: Connection) -> int:
         file, size, _, _ = _read_binlog_status(connection)
         return to_offset(file, size)
@@ -116,12 +172,21 @@ class Mysql(DatabaseKind):
     def _translate_tls_mode(self, mode: str) -> str | None:
         return MYSQL_MODES[mode].lower()
 
+    def _no_lock_settings(self) -> dict[str, str]:
+        # Debezium begins its transaction before it reads the log position. At REPEATABLE READ, the events that commit
+        # in between would be in neither the snapshot nor the stream. `database.initial.statements` cannot set the
+        # level, because Debezium 3.6 does not repeat those statements when it reconnects (JdbcConnection.reconnect).
+        return {"driver.sessionVariables": "transaction_isolation='READ-COMMITTED'"}
+
 
 class Mariadb(Mysql):
     connector_class = "io.debezium.connector.mariadb.MariaDbConnector"
 
     def _translate_tls_mode(self, mode: str) -> str | None:
         return {"disable": "disable", "require": "trust", "verify-ca": mode, "verify-full": mode}.get(mode)
+
+    def _no_lock_settings(self) -> dict[str, str]:
+        return {}  # On MariaDB, only the snapshot of an idle outbox may omit the lock.
 
 
 def _schema_history_tls_settings(broker: ResolvedBroker, overrides: Mapping[str, str]) -> dict[str, str]:

@@ -14,7 +14,7 @@ from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.errors import ConfigError, InvalidUrlError
 from pillarbox.events import message
 from pillarbox.ops.debezium.connect import PLUGIN_CLASS
-from pillarbox.ops.debezium.databases import CapturedTable
+from pillarbox.ops.debezium.databases import LOCKING_MODE, CapturedTable
 from pillarbox.support.text.masking import MASK, mask_whole_url
 
 _HEADERS: Final = {
@@ -70,9 +70,6 @@ TUNED: Final = {
     "producer.override.batch.size": "131072",
 }
 
-NO_LOCK: Final = {"snapshot.locking.mode": "none"}
-"""Avoids the snapshot's global lock on a shared MySQL server. Safe only while nothing writes to the outbox."""
-
 _RUNTIME_SETTINGS: Final = {
     "tasks.max": "1",
     "heartbeat.interval.ms": "10000",
@@ -94,14 +91,14 @@ _SAFE_SETTINGS: Final = frozenset(
         *RECORD_FORMAT,
         *NO_LOSS,
         *TUNED,
-        *NO_LOCK,
+        LOCKING_MODE,
         *_RUNTIME_SETTINGS,
         *("connector.class", "topic.prefix", "slot.name", "publication.name", "transforms", "transforms.headers.type"),
         *("database.hostname", "database.port", "database.user", "database.dbname", "database.server.id"),
         *("database.sslmode", "database.ssl.mode", "database.sslfactory", "database.sslrootcert", "database.sslcert"),
         *("database.include.list", "table.include.list", "message.prefix.exclude.list", "include.schema.changes"),
         *("plugin.name", "publication.autocreate.mode", "publish.via.partition.root", "heartbeat.action.query"),
-        *("database.initial.statements", "schema.history.internal.kafka.topic"),
+        *("driver.sessionVariables", "executor.shutdown.timeout.ms", "schema.history.internal.kafka.topic"),
     }
 )
 _SAFE_PREFIXES: Final = ("snapshot.select.statement.overrides", "schema.history.internal.store.only.")
@@ -118,11 +115,14 @@ class ConnectorOptions:
         tuned: Use Pillarbox's settings for throughput and latency instead of Debezium's defaults.
         plugin: Use Pillarbox's header transform (see `build_plugin`). The Kafka Connect workers must have it installed.
         overrides: Additional settings. They can replace any setting except the `required_settings`.
+        outbox_is_idle: The caller guarantees that no event is added until the snapshot has finished, so the snapshot
+            takes no lock. The lab and the benchmarks use this on shared servers. The command has no such option.
     """
 
     tuned: bool = True
     plugin: bool = True
     overrides: Mapping[str, str] = field(default_factory=dict, repr=False)
+    outbox_is_idle: bool = False
 
 
 def connector_name(table: CapturedTable, url: URL, name: str | None = None) -> str:
@@ -158,7 +158,10 @@ def connector_settings(
     """
     required = required_settings(name, table)
     bootstrap = bootstrap_servers(broker.url)
-    overrides = options.overrides
+    overrides = dict(options.overrides)
+    if options.outbox_is_idle:
+        overrides[LOCKING_MODE] = "none"
+
     conflicts = sorted(key for key, value in overrides.items() if key in required and required[key] != value)
     if conflicts:
         raise ConfigError(
@@ -176,6 +179,7 @@ def connector_settings(
         "database.password": url.password or "",
         **table.kind.source_settings(name, table, url, bootstrap),
         **table.kind.tls_settings(table.tls, broker, overrides),
+        **table.kind.locking_settings(overrides),
         **transforms,
         **required,
         **_RUNTIME_SETTINGS,

@@ -1,6 +1,7 @@
 """Fixtures for Kafka Connect and for an outbox that is managed with `pillarbox debezium`.
 
-PostgreSQL and MySQL are dedicated servers, because these tests change settings and damage the transaction log.
+PostgreSQL, MySQL and MariaDB are dedicated servers, because these tests change settings, take global locks and damage
+the transaction log.
 """
 
 from collections.abc import Iterator
@@ -8,9 +9,11 @@ from collections.abc import Iterator
 import pytest
 
 from services.access import fresh_database, wait_for_removals
+from services.mysql import mariadb as mariadb_kind
 from services.own_connect import kafka_connect
 from services.own_mysql import OwnMySQL, own_mysql
 from services.own_postgres import OwnPostgres, own_postgres
+from tests.support.cli.fixtures import cli as cli
 from tests.support.cli.fixtures import inline as inline
 from tests.support.cli.processes import Inline
 from tests.support.ops.debezium import DebeziumHarness, OpenHarness, open_debezium_harness
@@ -58,6 +61,20 @@ def mysql(request: pytest.FixtureRequest) -> Iterator[OwnMySQL]:
 @pytest.fixture
 def mysql_url(mysql: OwnMySQL) -> Iterator[str]:
     with fresh_database(mysql.url) as url:
+        yield url
+    wait_for_removals()
+
+
+@pytest.fixture(scope="package")
+def mariadb(request: pytest.FixtureRequest) -> Iterator[OwnMySQL]:
+    require_server(request, "mariadb")
+    with own_mysql(kind=mariadb_kind) as server:
+        yield server
+
+
+@pytest.fixture
+def mariadb_url(mariadb: OwnMySQL) -> Iterator[str]:
+    with fresh_database(mariadb.url) as url:
         yield url
     wait_for_removals()
 

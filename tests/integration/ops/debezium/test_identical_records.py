@@ -18,7 +18,7 @@ from pillarbox.core.outbox.sql.insert import ConnectionExecutor, build_row, inse
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.message import Message
-from pillarbox.ops.debezium.settings import NO_LOCK, ConnectorOptions
+from pillarbox.ops.debezium.settings import ConnectorOptions
 from pillarbox_lab.conformance.consumer import DeliveryConformance
 from pillarbox_lab.conformance.consumer_harness import make_message
 from services.access import DATABASES, bootstrap_of, fresh_database
@@ -58,7 +58,7 @@ def publishing_outbox(
             with connector_manager(engine, connect, kafka) as manager:
                 customized = source == "debezium"
                 manager.register(
-                    ResolvedBroker.of(kafka), ConnectorOptions(tuned=customized, plugin=customized, overrides=NO_LOCK)
+                    ResolvedBroker.of(kafka), ConnectorOptions(tuned=customized, plugin=customized, outbox_is_idle=True)
                 )
                 yield engine
         else:

@@ -17,6 +17,7 @@ from services.mysql import MySQL, mariadb, mysql
 from services.own_mysql import own_mysql
 from services.own_postgres import own_postgres
 from services.waiting import wait_until
+from tests.support.cli.processes import Inline
 from tests.support.ops.doctor import DoctorHarness
 from tests.support.relay.outbox_harness import OutboxHarness, open_outbox_harness
 from tests.support.servers.own_pgbouncer import own_pgbouncer
@@ -138,3 +139,29 @@ def test_a_database_that_is_excluded_from_the_binary_log_is_refused(
         with pytest.raises(LogMisconfiguredError, match=f"database shop .*{options[0][2:]}"):
             check_server(server.url.rpartition("/")[0] + "/shop")
         check_server(server.url)
+
+
+def assert_overrides_are_refused(inline: Inline, url: str, *overrides: str, reason: str) -> None:
+    options = ["--database", url, "--broker", "kafka://127.0.0.1:9", *(f"--set={each}" for each in overrides)]
+    assert inline.run("init", "--database", url).code == 0
+    for command in (["config"], ["register", "--connect", "http://127.0.0.1:9"]):
+        assert inline.run("debezium", *command, *options).assert_stderr("PB-001", reason).code == 3
+
+
+def test_a_snapshot_without_the_lock_is_refused_on_mariadb(inline: Inline, mariadb_url: str) -> None:
+    assert_overrides_are_refused(inline, mariadb_url, "snapshot.locking.mode=none", reason="Only MySQL")
+
+
+def test_a_snapshot_without_the_lock_is_refused_unless_gtids_protect_it(inline: Inline) -> None:
+    no_lock = "snapshot.locking.mode=none"
+    with own_mysql("--gtid-mode=ON_PERMISSIVE") as server:
+        assert_overrides_are_refused(inline, server.url, no_lock, reason="gtid_mode is ON_PERMISSIVE")
+        for mode in ("NONE", " none", "custom", "minimal_percona"):
+            assert_overrides_are_refused(inline, server.url, f"snapshot.locking.mode={mode}", reason=mode)
+
+        server.execute("SET GLOBAL gtid_mode = ON")
+        for name in ("gtid.ignore.on.recovery", "driver.sessionVariables", "database.initial.statements"):
+            assert_overrides_are_refused(inline, server.url, no_lock, f"{name}=true", reason=name)
+
+        options = ("--database", server.url, "--broker", "kafka://127.0.0.1:9", "--set", no_lock)
+        assert inline.run("debezium", "config", *options).json["config"]["snapshot.locking.mode"] == "none"
