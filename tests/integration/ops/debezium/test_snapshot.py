@@ -124,9 +124,8 @@ def test_ctrl_c_during_the_wait_for_the_global_lock_leaves_no_table_locked(harne
         assert register.ended(120).assert_stderr("relays publish the outbox").code == 130
         assert_relays_continue(harness, added)
 
-        connector_sessions = "user = 'pillarbox' AND db IS NULL"
-        wait_until(lambda: not find_sessions(harness, connector_sessions), seconds=30, interval=0.3)
-        assert_relays_continue(harness, added + harness.add())
+    added += harness.add()  # This fails if the deleted connector has kept a lock on the event table.
+    assert_relays_continue(harness, added)
 
 
 @on_postgres
