@@ -20,15 +20,17 @@ BROKER_TIMESTAMP: Final = "broker_timestamp"
 AMQP_MESSAGE_ID: Final = "amqp_message_id"
 AMQP_TYPE: Final = "amqp_type"
 MEDIA_TYPE: Final = cloudevents.NAMES[CONTENT_TYPE]
-KAFKA_POSITION: Final = "pillarboxPosition"  # Identifies a record that has no ID.
 KAFKA_NULL_VALUE: Final = "kafka_null_value"
 NATS_SUBJECT: Final = "nats_subject"  # The source may be a pattern that matches several subjects.
+
+BROKER_MESSAGE_ID: Final = "pillarboxBrokerMessageId"
+"""The header that has `IncomingMessage.broker_message_id`, so that a parked message keeps it."""
 
 ORIGINAL: Final = "pillarboxOriginal"
 """The header of a parsed message that has its original headers and key, as JSON."""
 
 _OWN_HEADERS: Final = frozenset({ID, TYPE, VERSION, OCCURRED_AT, CONTENT_TYPE})
-_NOT_FOR_HANDLERS: Final = frozenset({KEY, UNPARSED_AT, ORIGINAL, KAFKA_POSITION})
+_NOT_FOR_HANDLERS: Final = frozenset({KEY, UNPARSED_AT, ORIGINAL, BROKER_MESSAGE_ID})
 _CLOUDEVENT_ID: Final = cloudevents.NAMES[ID]
 _PARTITION_KEY: Final = "ce_partitionkey"
 _BINARY: Final = "application/octet-stream"

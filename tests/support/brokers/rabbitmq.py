@@ -21,7 +21,7 @@ class Rabbit:
     They also use a source as a destination, so its exchange has the whole name, including ``queue:``.
     """
 
-    capabilities = ConsumerCapabilities("amqp", broadcast=False)
+    capabilities = ConsumerCapabilities("amqp", broadcast=False, message_ids=False)
 
     def __init__(self, url: str, arguments: dict[str, object] | None = None) -> None:
         self.broker = url

@@ -90,7 +90,7 @@ class Queues:
 
     def take(self, name: str, at_least: int) -> list[Arrived]:
         decoded = map(decode, self.take_raw(name, at_least))
-        return [Arrived(headers, body, headers.pop("key", None)) for headers, body in decoded]
+        return [Arrived(headers, body, headers.pop("key", None)) for headers, body, _message_id in decoded]
 
     def close(self) -> None:
         for url in self.sqs.list_queues(QueueNamePrefix=self._prefix).get("QueueUrls", ()):

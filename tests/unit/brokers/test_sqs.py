@@ -64,13 +64,13 @@ def test_any_headers_and_body_fit_the_limits_and_are_decoded_unchanged(headers: 
     assert len(attributes) <= 10
     for value in (text, *(attribute["StringValue"] for attribute in attributes.values())):
         assert re.fullmatch("[\t\n\r -\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]+", value)
-    assert decode({"Body": text, "MessageAttributes": attributes}) == (headers, body)
+    assert decode({"Body": text, "MessageAttributes": attributes}) == (headers, body, "")
 
 
 def test_sns_envelope_is_removed_unless_it_is_the_payload_of_an_event() -> None:
     attributes = {"id": {"Type": "String", "Value": "e-1"}}
     envelope = json.dumps({"Type": "Notification", "TopicArn": "t", "Message": "{}", "MessageAttributes": attributes})
-    assert decode({"Body": envelope}) == ({"id": "e-1"}, b"{}")
+    assert decode({"Body": envelope}) == ({"id": "e-1"}, b"{}", "")
     event = {"Body": envelope, "MessageAttributes": {"id": {"StringValue": "e-2"}}}
-    assert decode(event) == ({"id": "e-2"}, envelope.encode())
-    assert decode({"Body": (nested := '{"a":' * 100_000)}) == ({}, nested.encode())
+    assert decode(event) == ({"id": "e-2"}, envelope.encode(), "")
+    assert decode({"Body": (nested := '{"a":' * 100_000)}) == ({}, nested.encode(), "")

@@ -203,6 +203,7 @@ class MemorySource:
                     position=(name, index),
                     redelivered=index in group.ever_delivered,
                     origin=str(index),
+                    broker_message_id=str(index),
                 )
                 group.in_flight[index] = self
                 group.ever_delivered.add(index)

@@ -6,6 +6,7 @@ An entry has one field for each header, the field ``key`` if the event has an or
 from __future__ import annotations
 
 from collections.abc import Sequence
+from hashlib import sha256
 from itertools import chain
 from typing import Final
 
@@ -43,6 +44,12 @@ def decode_entry(fields: Fields) -> tuple[dict[str, str], bytes]:
         headers[name] = decode_header(name, value)
 
     return headers, body
+
+
+def identify_entry(entry_id: bytes, fields: Fields) -> str:
+    """Return the entry's ID with a hash of its content. A producer can choose the same IDs again in a new stream."""
+    digest = sha256(b"\0".join(fields)).hexdigest()[:16]
+    return f"{entry_id.decode()}-{digest}"
 
 
 def group_state_key(stream: str, consumer: str) -> str:

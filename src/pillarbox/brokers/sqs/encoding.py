@@ -78,16 +78,18 @@ class _SnsEnvelope(msgspec.Struct, rename="pascal"):
     type: str
     topic_arn: str
     message: str
+    message_id: str = ""
     message_attributes: dict[str, _SnsAttribute] = {}
 
 
-def decode(message: Mapping[str, Any]) -> tuple[dict[str, str], bytes]:
-    """Return the headers and body of a received message, which any producer may have sent.
+def decode(message: Mapping[str, Any]) -> tuple[dict[str, str], bytes, str]:
+    """Return the headers, the body and the broker's ID of a received message, which any producer may have sent.
 
     An invalid ``packedHeaders`` or ``bodyEncoding`` stays among the headers, so that a parked event keeps it.
     """
     headers = {name: _to_text(name, value) for name, value in message.get("MessageAttributes", {}).items()}
     body: bytes = message.get("Body", "").encode("utf-8", "backslashreplace")
+    message_id: str = message.get("MessageId", "")
 
     if ID not in headers and PACKED not in headers:
         with suppress(msgspec.DecodeError, RecursionError):  # not an envelope
@@ -95,6 +97,8 @@ def decode(message: Mapping[str, Any]) -> tuple[dict[str, str], bytes]:
             if envelope.type == "Notification":
                 headers |= {name: attribute.value for name, attribute in envelope.message_attributes.items()}
                 body = envelope.message.encode()
+                # SNS can deliver a notification twice. The copies have different IDs in SQS, but the same one in SNS.
+                message_id = envelope.message_id or message_id
 
     encoding = headers.get(BODY_ENCODING)
     if encoding in ("base64", "empty"):
@@ -108,7 +112,7 @@ def decode(message: Mapping[str, Any]) -> tuple[dict[str, str], bytes]:
             del headers[PACKED]
             headers = unpacked | headers
 
-    return headers, body
+    return headers, body, message_id
 
 
 def _is_valid_text(text: str) -> bool:

@@ -249,7 +249,7 @@ class SqsSource:
 
 
 def _to_incoming(source: str, delivery: Delivery, message: Mapping[str, Any]) -> IncomingMessage:
-    headers, body = decode(message)
+    headers, body, message_id = decode(message)
     attributes = message.get("Attributes", {})
 
     key = headers.get(KEY)
@@ -259,5 +259,12 @@ def _to_incoming(source: str, delivery: Delivery, message: Mapping[str, Any]) ->
 
     redelivered = attributes.get("ApproximateReceiveCount", "1") != "1"
     return IncomingMessage(
-        source, headers, body, key, position=delivery, redelivered=redelivered, origin=message["MessageId"]
+        source,
+        headers,
+        body,
+        key,
+        position=delivery,
+        redelivered=redelivered,
+        origin=message["MessageId"],
+        broker_message_id=message_id,
     )

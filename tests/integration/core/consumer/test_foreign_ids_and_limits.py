@@ -259,6 +259,6 @@ def test_a_flood_of_malformed_messages_is_logged_once(
         broker.send_raw(harness.source, b"%d" % n)
     consume(harness, harness.recording_consumer(on_malformed=on_malformed, max_parked=50), 50)
     lines = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
-    assert sum("has no event ID" in line for line in lines) == 1
+    assert sum("no event type" in line for line in lines) == 1
     stopped = [line for line in lines if "fetching has stopped" in line]
     assert {'on_malformed="drop"' in line for line in stopped} == ({True} if on_malformed == "dead_letter" else set())

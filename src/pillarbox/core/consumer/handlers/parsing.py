@@ -26,8 +26,8 @@ from pillarbox.errors import DeserializationError, MalformedMessageError
 from pillarbox.events import cloudevents
 from pillarbox.events.codec import JSON, encode
 from pillarbox.events.foreign import (
+    BROKER_MESSAGE_ID,
     KAFKA_NULL_VALUE,
-    KAFKA_POSITION,
     ORIGINAL,
     assign_event_id,
     detect_json,
@@ -77,7 +77,7 @@ class ParsedMessage(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         id: The producer's ID, which must be the same in every copy of the event. The event ID is derived from it, the
-            type and the key. A Kafka record without an ID gets one from its position.
+            type and the key. A message without an ID gets the broker's ID or position, except on RabbitMQ.
         type: The name of the event type, which selects the handlers.
         key: The ordering key.
         payload: JSON data, a dataclass or a model. Bytes are treated as a body with the message's content type.
@@ -111,9 +111,8 @@ class MessageParser:
     def _parse_or_mark(self, incoming: IncomingMessage) -> IncomingMessage:
         if is_native(incoming.headers):
             return incoming
-        if incoming.properties:
-            incoming = incoming._replace(headers={**incoming.properties, **incoming.headers})
 
+        incoming = _add_broker_fields(incoming)
         try:
             return self.parse(incoming)
         except MalformedMessageError:  # `prepare` raises it again in a worker, which applies the failure policy.
@@ -164,7 +163,7 @@ class MessageParser:
         if not headers.get(TYPE) and not incoming.body and KAFKA_NULL_VALUE in incoming.headers:
             raise TombstoneError(f"A record on {incoming.source!r} has a null value and no event type.")
 
-        headers[ID] = headers.get(ID) or incoming.headers.get(KAFKA_POSITION, "")
+        headers[ID] = headers.get(ID) or incoming.headers.get(BROKER_MESSAGE_ID, "")
         missing = []
         if not headers.get(ID):
             missing.append("event ID")
@@ -231,6 +230,17 @@ class MessageParser:
             self._has_stable_ids = True
 
         return result
+
+
+def _add_broker_fields(incoming: IncomingMessage) -> IncomingMessage:
+    """Add the broker's own fields to the headers of another producer's message."""
+    headers = {**(incoming.properties or {}), **incoming.headers}
+
+    headers.pop(BROKER_MESSAGE_ID, None)  # A producer may have copied this header to several different messages.
+    if incoming.broker_message_id:
+        headers[BROKER_MESSAGE_ID] = incoming.broker_message_id
+
+    return incoming._replace(headers=headers)
 
 
 def _escape_key(incoming: IncomingMessage) -> IncomingMessage:
