@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 from sqlalchemy import Engine
 
-from pillarbox_lab.conformance.consumer import DeliveryConformance
+from pillarbox_lab.conformance.consumer import DeliveryConformance, OperationsConformance
 from pillarbox_lab.conformance.consumer_parking import HoldConformance
 from tests.support.brokers.nats import NatsBroker
 from tests.support.consumer.shared_database import shared_database
@@ -17,5 +17,5 @@ def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
         yield engine
 
 
-class TestNats(NatsBroker, DeliveryConformance, HoldConformance):
+class TestNats(NatsBroker, DeliveryConformance, HoldConformance, OperationsConformance):
     """Each test gets a new stream."""

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 from sqlalchemy import Engine
 
-from pillarbox_lab.conformance.consumer import DeliveryConformance
+from pillarbox_lab.conformance.consumer import DeliveryConformance, OperationsConformance
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 from pillarbox_lab.conformance.consumer_parking import HoldConformance
 from tests.support.brokers.rabbitmq import Rabbit
@@ -50,3 +50,7 @@ class TestRabbitMQ4(TestRabbitMQ):
         under_test = Rabbit(rabbitmq4_url)
         yield under_test
         under_test.connection.close()
+
+
+@pytest.mark.long
+class TestOperations(OperationsConformance): ...

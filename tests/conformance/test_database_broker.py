@@ -10,7 +10,7 @@ from sqlalchemy import Engine
 from pillarbox.core.consumer.running import polling
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox_lab.conformance.consumer import DeliveryConformance
+from pillarbox_lab.conformance.consumer import DeliveryConformance, OperationsConformance
 from pillarbox_lab.conformance.consumer_batches import BatchDeliveryConformance
 from pillarbox_lab.conformance.consumer_control import ControlConformance
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
@@ -98,3 +98,7 @@ class TestControl(OnDatabaseBroker, ControlConformance): ...
 
 @pytest.mark.long
 class TestSlowHandlers(OnDatabaseBroker, SlowHandlerConformance): ...
+
+
+@pytest.mark.long
+class TestOperations(OnDatabaseBroker, OperationsConformance): ...

@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 from sqlalchemy import Engine
 
-from pillarbox_lab.conformance.consumer import DeliveryConformance
+from pillarbox_lab.conformance.consumer import DeliveryConformance, OperationsConformance
 from pillarbox_lab.conformance.consumer_batches import BatchDeliveryConformance
 from pillarbox_lab.conformance.consumer_control import ControlConformance
 from pillarbox_lab.conformance.consumer_parallel import ParallelDeliveryConformance
@@ -32,7 +32,7 @@ class TestPublisher(RedisBroker, PublisherConformance): ...
 class TestSource(RedisBroker, PositionConformance): ...
 
 
-class TestDelivery(RedisBroker, DeliveryConformance, HoldConformance): ...
+class TestDelivery(RedisBroker, DeliveryConformance, HoldConformance, OperationsConformance): ...
 
 
 @pytest.mark.long

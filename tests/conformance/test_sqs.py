@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 from sqlalchemy import Engine
 
-from pillarbox_lab.conformance.consumer import DeliveryConformance
+from pillarbox_lab.conformance.consumer import DeliveryConformance, OperationsConformance
 from pillarbox_lab.conformance.consumer_batches import BatchDeliveryConformance
 from pillarbox_lab.conformance.consumer_control import ControlConformance
 from pillarbox_lab.conformance.consumer_parallel import ParallelDeliveryConformance
@@ -15,6 +15,7 @@ from pillarbox_lab.conformance.consumer_without_transaction import SlowHandlerCo
 from pillarbox_lab.conformance.publisher import PublisherConformance
 from tests.support.brokers.sqs import SqsBroker
 from tests.support.consumer.shared_database import shared_database
+from tests.support.servers.sqs_server import behind_proxy
 
 
 @pytest.fixture(scope="module")
@@ -38,7 +39,11 @@ class TestFifoPublisher(SqsBroker, PublisherConformance):
         super().test_threads_may_share_a_publisher(harness)
 
 
-class TestFifoDelivery(SqsBroker, DeliveryConformance, HoldConformance): ...
+class TestFifoDelivery(SqsBroker, DeliveryConformance, HoldConformance, OperationsConformance):
+    @pytest.fixture
+    def proxied_url(self, under_test):
+        with behind_proxy(under_test.url) as proxied_url:
+            yield proxied_url
 
 
 @pytest.mark.long

@@ -1,7 +1,7 @@
 """Every Python example in the documentation runs. The examples on one page run in order, as a single script.
 
 A comment before a code block changes this. ``<!-- file: NAME -->`` writes the block to a file before the script runs,
-and ``<!-- no-run: reason -->`` skips the block.
+``<!-- append: NAME -->`` adds it to that file, and ``<!-- no-run: reason -->`` skips the block.
 """
 
 import os
@@ -36,6 +36,9 @@ def test_the_examples_of_a_page_run_in_order(page: Path, tmp_path: Path) -> None
     for directive, code in blocks(page):
         if directive.startswith("file: "):
             (tmp_path / directive.removeprefix("file: ")).write_text(code)
+        elif directive.startswith("append: "):
+            with (tmp_path / directive.removeprefix("append: ")).open("a") as file:
+                file.write(code)
         elif not directive.startswith("no-run: "):
             script.append(code)
     (tmp_path / "example.py").write_text("\n".join(script))

@@ -4,14 +4,12 @@ import socket
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any
 
 import pytest
 
 from pillarbox import Event, Outbox, install, relay_for, sqlite_engine
 from services.waiting import wait_until
-from tests.support.cli.processes import Cli
 from tests.support.docs.code_blocks import blocks
 from tests.support.outbox.state_query import DELIVERIES
 from tests.support.paths import ROOT
@@ -20,18 +18,11 @@ from tests.support.paths import ROOT
 class Endpoint(BaseHTTPRequestHandler):
     """Responds with the status in the path. ``/drop`` closes the connection without a response."""
 
-    created: ClassVar[list[str]] = []
-
     def do_POST(self) -> None:
         self.rfile.read(int(self.headers["Content-Length"]))
         if self.path != "/drop":
             self.send_response(int(self.path[1:]))
             self.end_headers()
-
-    def do_PUT(self) -> None:
-        self.created.append(self.path)
-        self.send_response(201)
-        self.end_headers()
 
     def log_message(self, *_: Any) -> None: ...
 
@@ -71,18 +62,3 @@ def test_only_events_that_the_endpoint_accepted_are_marked_as_sent(sqlite_url: s
         with relay_for(sqlite_url, example["Webhook"]()).running():
             wait_until(lambda: statuses() == expected)
     engine.dispose()
-
-
-def test_init_calls_the_hook_of_the_adapter(tmp_path: Path, sqlite_url: str, address: str) -> None:
-    files = dict(blocks(ROOT / "docs" / "guides" / "custom-broker.md"))
-    for name in ("webhook.py", "adapter.py"):
-        (tmp_path / name).write_text(files[f"file: {name}"])
-    (metadata := tmp_path / "partner-1.0.dist-info").mkdir()
-    (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: partner\nVersion: 1.0\n")
-    (metadata / "entry_points.txt").write_text("[pillarbox.brokers]\npartner+http = adapter:ADAPTER\n")
-
-    arguments = ("init", "--database", sqlite_url, "--broker", f"partner+{address}")
-    finished = Cli(tmp_path).run(*arguments, env={"PYTHONPATH": str(tmp_path)})
-
-    assert (finished.code, Endpoint.created) == (0, ["/senders/shop"]), finished.err
-    assert "Registered the sender." in finished.out

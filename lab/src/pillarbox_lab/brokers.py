@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from pillarbox.brokers import Broker, Publisher, Source
+from pillarbox.brokers import Publisher, Source
 from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.support.config.locations import with_options
 
@@ -26,6 +26,8 @@ def open_publisher(url: str, *, timeout: float = 20.0, **options: object) -> Pub
     return publisher
 
 
-def make_source(broker: str | Broker, consumer: str, sources: Sequence[str], options: Mapping[str, Any]) -> Source:
+def make_source(
+    broker: str | ResolvedBroker, consumer: str, sources: Sequence[str], options: Mapping[str, Any]
+) -> Source:
     """Create a source with a consumer's ``broker_options``, without connecting it."""
     return ResolvedBroker.of(broker).for_consumer(options).source(consumer, sources)

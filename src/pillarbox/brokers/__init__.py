@@ -4,7 +4,7 @@ To add a broker, subclass `Publisher` (to send), implement `Source` (to receive)
 `BrokerAdapter`, and register the adapter in the ``pillarbox.brokers`` entry point group. The built-in brokers are the
 subpackages of this package, and they are registered in the same way.
 
-The consuming side is provisional, so a minor release can change it without a deprecation period: `Broker`, `Source`,
+The consuming side is provisional, so a minor release can change it without a deprecation period: `Source`,
 `HistorySource`, `IncomingMessage`, `Subscription`, `SubscriptionReport`, `TopicReader`, `StoredRecord`, `ConsumerQueue`
 and `QueueReport`.
 """
@@ -23,12 +23,12 @@ from pillarbox.brokers.publishing import (
     Withheld,
 )
 from pillarbox.brokers.queues import ConsumerQueue, QueueReport
-from pillarbox.brokers.registry import Broker, BrokerAdapter
+from pillarbox.brokers.registry import BrokerAdapter
 from pillarbox.brokers.subscriptions import Subscription, SubscriptionReport
-from pillarbox.events.message import Message
+from pillarbox.events.ids import decode_header
+from pillarbox.events.message import Message, to_headers
 
 __all__ = [
-    "Broker",
     "BrokerAdapter",
     "BrokerIdentity",
     "Confirmed",
@@ -49,5 +49,7 @@ __all__ = [
     "Unavailable",
     "Unknown",
     "Withheld",
+    "decode_header",
     "publish_one_by_one",
+    "to_headers",
 ]

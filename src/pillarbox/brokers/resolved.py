@@ -7,13 +7,12 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib import import_module
 from pkgutil import resolve_name
-from typing import Any, Protocol, cast, runtime_checkable
+from typing import Any, Final, Protocol, cast, runtime_checkable
 
 from pillarbox.brokers.consuming import Source
 from pillarbox.brokers.database.connection import SCHEME, Location, OutboxDatabase
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.brokers.registry import (
-    Broker,
     BrokerAdapter,
     Factory,
     Hook,
@@ -25,6 +24,8 @@ from pillarbox.db.connections.credentials import url_of
 from pillarbox.errors import ConfigError, InvalidConsumerError, InvalidUrlError
 from pillarbox.support.config.locations import BrokerValue, BrokerWithOptions
 from pillarbox.support.text.masking import mask_whole_url
+
+_SOURCE_MEMBERS: Final = ("open", "poll", "owns", "acknowledge", "close", "outage_reason")
 
 
 @runtime_checkable
@@ -59,8 +60,8 @@ class ResolvedBroker:
     find_outbox: Callable[[], OutboxDatabase] | None = None
 
     @classmethod
-    def of(cls, broker: BrokerValue | Broker) -> ResolvedBroker:
-        """Resolve a URL, a publisher or a `Broker`. Raise InvalidUrlError (PB-002) if the scheme is unknown."""
+    def of(cls, broker: BrokerValue | ResolvedBroker) -> ResolvedBroker:
+        """Resolve a URL or a publisher. Raise InvalidUrlError (PB-002) if the scheme is unknown."""
         if isinstance(broker, ResolvedBroker):
             return broker
         if isinstance(broker, BrokerWithOptions):
@@ -70,14 +71,16 @@ class ResolvedBroker:
             scheme = scheme_of(broker)
             return cls(scheme, get_adapter(scheme), broker)
 
-        from pillarbox.brokers.database.publisher import DatabasePublisher  # not needed for a URL
+        # A URL needs neither of these modules.
+        from pillarbox.brokers.database.publisher import DatabasePublisher
+        from pillarbox.brokers.memory.source import MemoryBroker
 
         if isinstance(broker, HasEventBroker) and broker.event_broker:
             return replace(broker.event_broker, custom_publisher=broker)
         if isinstance(broker, DatabasePublisher) and isinstance(broker.location, str):  # `erase` must find it.
             return replace(cls.of(broker.location), custom_publisher=broker)
 
-        if isinstance(broker, Broker):
+        if isinstance(broker, MemoryBroker):  # only in Pillarbox's own tests
             create_source = broker.source
             adapter = BrokerAdapter(source=lambda url, consumer, sources, **_: create_source(consumer, sources))
             return cls(adapter=adapter, custom_publisher=broker)
@@ -134,7 +137,7 @@ class ResolvedBroker:
         function = getattr(self.adapter, name)
         client = self.adapter.client_module
         if function is None:
-            fix = "Use the URL of a broker that supports this, such as kafka:// or amqp://."
+            fix = f"Use another broker, or add `{name}` to the BrokerAdapter (see docs/guides/custom-broker.md)."
             raise InvalidUrlError(f"The adapter for {self.scheme!r} URLs has no `{name}` function.", fix=fix)
 
         with explain_missing_module(client, f"{self.scheme}://", self.adapter.requirement or client):
@@ -168,9 +171,13 @@ class ResolvedBroker:
             ) from error
 
     def source(self, consumer: str, sources: Sequence[str]) -> Source:
-        """Return a source that is not connected. Raise InvalidConsumerError (PB-041) if it refuses the options."""
+        """Return a source that is not connected.
+
+        Raises:
+            InvalidConsumerError: The source refuses the options, or does not implement `Source` (PB-041).
+        """
         try:
-            return cast("Source", self.load("source")(consumer, tuple(sources), **self.options))
+            source: Source = self.load("source")(consumer, tuple(sources), **self.options)
         except TypeError as error:
             if not (self.url and self.options):
                 raise
@@ -179,6 +186,15 @@ class ResolvedBroker:
                 f" {self.scheme}://: {error}.",
                 fix="Each broker's page in docs/guides lists its options under 'Consumer options'.",
             ) from error
+
+        missing = [name for name in _SOURCE_MEMBERS if not hasattr(source, name)]
+        if missing:
+            raise InvalidConsumerError(
+                f"The source {type(source).__name__} of the adapter for {self.scheme}:// lacks {', '.join(missing)}.",
+                fix="Implement all of pillarbox.brokers.Source (see docs/guides/custom-broker.md).",
+            )
+
+        return source
 
     def install(self) -> list[str]:
         """Create what the broker needs before the first event, and return sentences that describe what was done."""

@@ -17,7 +17,7 @@ class Subscription(NamedTuple):
         consumer: The name of the consumer or group. Empty for a queue, if the broker does not know who reads it.
         source: The topic or queue.
         members: The number of connected processes, or None if the broker cannot tell.
-        waiting: The number of messages that have not been acknowledged.
+        waiting: The number of messages that have not been acknowledged, including those that a process has fetched.
         oldest_age: How many seconds the oldest of them has waited at least, or None if the broker cannot tell.
         destinations: The names of the requested destinations whose messages arrive here.
         hosts: The addresses of the connected processes, if known.

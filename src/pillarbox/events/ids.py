@@ -79,10 +79,21 @@ class EventIdGenerator:
 
 
 def decode_header(name: str, value: bytes) -> str:
-    """Decode a header value as UTF-8.
+    """Decode a received header or key as UTF-8, without failing on invalid bytes.
 
     Invalid bytes in an ID or a key become lone surrogates, so that different values stay different.
     In other headers they become U+FFFD, which handlers can store and log.
+
+    Args:
+        name: The header's name. Pass ``"key"`` for the broker's own message key.
+        value: The bytes that the broker delivered.
+
+    Returns:
+        The text for the ``headers`` or the ``key`` of an `IncomingMessage`.
+
+    Example:
+        >>> decode_header("eventType", b"order.created")
+        'order.created'
     """
     if name.lower() in _IDENTITY_HEADERS:
         return value.decode("utf-8", "surrogateescape")

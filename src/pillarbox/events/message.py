@@ -84,7 +84,21 @@ class Message(NamedTuple):
 
 
 def to_headers(message: Message) -> list[tuple[str, str]]:
-    """Return the headers that a publisher sends with the message. Fields that are None are left out."""
+    """Return the headers that a publisher sends with the message. Fields that are None are left out.
+
+    A consumer needs all of them, with the same case in their names. They do not include the ordering key. Send that as
+    the broker's own key, or as one more header named ``key``.
+
+    Args:
+        message: The message to publish.
+
+    Returns:
+        Pairs of a name and a value: the event's ID, type, schema version, time, content type and aggregate, and then
+        the application's own headers. A value can be empty, and can contain characters outside ASCII.
+
+    Example:
+        producer.send(message.payload, properties=dict(to_headers(message)), partition_key=message.key)
+    """
     version = message.schema_version
     headers = [
         (ID, message.event_id),

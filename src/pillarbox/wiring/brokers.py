@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, cast
 
 from pillarbox.brokers.database.connection import SCHEME, Location, OutboxDatabase
 from pillarbox.brokers.publishing import Publisher
-from pillarbox.brokers.registry import Broker, find_adapter
+from pillarbox.brokers.registry import find_adapter
 from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.db.inspection import is_inbox_only
 from pillarbox.errors import ConfigError
@@ -40,14 +40,13 @@ def import_broker(setting: BrokerValue) -> ResolvedBroker:
     if isinstance(broker, str) and is_import_path(broker):
         scheme = broker.partition(":")[0].lower()
         if not find_adapter(scheme):  # A URL such as "memory:name" also looks like an import path.
-            broker = cast("str | Publisher", import_setting(broker, "a publisher or URL", _is_broker))
+            broker = cast("str | Publisher", import_setting(broker, "a publisher or URL", _is_publisher))
 
     return ResolvedBroker.of(with_options(broker, options))
 
 
-def _is_broker(value: object) -> bool:
-    """Return True for a publisher, or for a broker object that consumers can read from."""
-    return hasattr(value, "publish") or isinstance(value, Broker)
+def _is_publisher(value: object) -> bool:
+    return hasattr(value, "publish")
 
 
 def require_broker(config: Config) -> None:

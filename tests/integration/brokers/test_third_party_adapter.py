@@ -2,6 +2,8 @@
 
 import sys
 from collections.abc import Iterator
+from datetime import UTC, datetime
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -9,19 +11,24 @@ from sqlalchemy import Engine, create_engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Event, Outbox, Pillarbox, Received, Topic, relay_for
+from pillarbox.brokers.memory.source import MemorySource
 from pillarbox.brokers.registry import find_adapter, get_adapter, registered_schemes
 from pillarbox.db.migrations.install import install
-from pillarbox.errors import InvalidUrlError, MissingDependencyError
+from pillarbox.db.schema import inbox_event
+from pillarbox.errors import InvalidConsumerError, InvalidUrlError, MissingDependencyError
 from pillarbox.wiring.brokers import import_broker
 from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.publisher_harness import message
 from services.waiting import wait_until
+from tests.support.cli.processes import Cli
+from tests.support.paths import python_path
 
 ENTRY_POINTS = """
 [pillarbox.brokers]
 pigeon = pigeon_broker:ADAPTER
 pigeon-without-client = pigeon_broker:WITHOUT_CLIENT
 pigeon-not-an-adapter = pigeon_broker:BrokerAdapter
+pigeon-only-source = pigeon_broker:ONLY_SOURCE
 kafka = pigeon_broker:ADAPTER
 """
 
@@ -32,8 +39,10 @@ ADAPTER = BrokerAdapter(
     publisher="pigeon_client:PigeonPublisher",
     source="pigeon_client:create_source",
     declare_queues="pigeon_client:declare_queues",
+    install=lambda url, **options: [f"Registered the sender at {url}."],
     connection_options=["login"],
 )
+ONLY_SOURCE = BrokerAdapter(source="pigeon_client:create_source")
 WITHOUT_CLIENT = BrokerAdapter(publisher="pigeon_sdk:Publisher", client_module="pigeon_sdk", requirement="pigeon[sdk]")
 """
 
@@ -147,13 +156,60 @@ def test_an_adapter_declares_the_queues_of_all_consumers_together(engine: Engine
     assert queues == [("pigeon://loft", options, name, "orders") for name in ("stock", "mail")]
 
 
+def test_init_calls_the_install_hook(tmp_path: Path, sqlite_url: str) -> None:
+    arguments = ("init", "--database", sqlite_url, "--broker", "pigeon://loft")
+    finished = Cli(tmp_path).run(*arguments, env={"PYTHONPATH": python_path(tmp_path)})
+
+    assert finished.code == 0, finished.err
+    assert "Registered the sender at pigeon://loft." in finished.out
+
+
+@pytest.mark.long
+def test_the_doctor_accepts_an_adapter_that_only_consumes(tmp_path: Path, sqlite_url: str) -> None:
+    install(sqlite_url, ["inbox"])
+    arguments = ("doctor", "--database", sqlite_url, "--broker", "pigeon-only-source://loft")
+    finished = Cli(tmp_path).run(*arguments, env={"PYTHONPATH": python_path(tmp_path)})
+
+    assert finished.code == 0, finished.out + finished.err
+
+
 def test_an_imported_url_keeps_its_options(engine: Engine) -> None:
     Pillarbox(engine, broker="pigeon_client:URL", broker_options={"login": "secret"}).publisher()
     assert sys.modules["pigeon_client"].RECEIVED["publisher"] == {"login": "secret"}
 
 
-def test_an_import_path_can_name_a_broker_object() -> None:
-    assert import_broker("pigeon_client:PigeonBroker").source("stock", ["orders"])
+def test_a_consumer_refuses_an_object_that_creates_sources(engine: Engine) -> None:
+    """Without a URL, it would have no heartbeat, pruning or pause."""
+    broker = import_module("pigeon_client").PigeonBroker()
+    with pytest.raises(InvalidConsumerError, match=r"cannot read from <PigeonBroker>.*register a BrokerAdapter"):
+        Consumer("stock", database=engine, broker=broker, sources=["orders"])
+
+
+def test_a_source_that_cannot_report_an_outage_is_refused(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(MemorySource, "outage_reason", raising=False)
+    import_module("pigeon_client").SERVER.declare("orders")
+    consumer = Consumer("stock", database=engine, broker="pigeon://loft", sources=["orders"])
+    consumer.on("order.created")(lambda event: None)
+
+    with pytest.raises(InvalidConsumerError, match="lacks outage_reason"), consumer.start():
+        pass
+
+
+def test_a_consumer_that_cannot_prune_names_the_missing_hook(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("PILLARBOX_RETENTION__INTERVAL", "0.1")
+    with engine.begin() as connection:
+        record = {"consumer": "stock", "event_id": "old", "applied_at": datetime(2020, 1, 1, tzinfo=UTC)}
+        connection.execute(inbox_event.insert(), record)
+    import_module("pigeon_client").SERVER.declare("orders")
+    consumer = Consumer("stock", database=engine, broker="pigeon://loft", sources=["orders"])
+    consumer.on("order.created")(lambda event: None)
+
+    with consumer.start() as running:
+        running.wait_until(lambda: "old inbox records are kept" in caplog.text)
+
+    assert "Add `oldest_message_age` to the BrokerAdapter" in caplog.text
 
 
 def test_the_client_is_not_imported_before_it_is_needed() -> None:

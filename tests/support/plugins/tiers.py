@@ -42,6 +42,7 @@ MODEL_CHECKS = ["design/"]
 """These check the design, so no change to the code can fail them."""
 TOOLS = [*LAB_INTERNALS, "integration/lab/", "test_bench.py", "test_services.py"]
 GUIDES = [
+    "docs/test_adapter_guide.py",
     "docs/test_consumer_guides.py",
     "docs/test_payment_services.py",
     "docs/test_redis_guide.py",

@@ -73,18 +73,16 @@ class RocketMQSender:
 
 @dataclass(slots=True)
 class TopicReader:
-    """Lets a `Consumer` read a topic once, at the end of a test. It implements both `Broker` and `Source`.
+    """Lets a `Consumer` read a topic once, at the end of a test. It implements `Source`.
 
     The lab injects no faults into a consumer that uses this reader, so the offset does not have to survive a crash and
     is kept in memory.
     """
 
     url: str
-    topic: str = ""
+    topic: str
+    outage_reason: str = ""
     _next_offset: int = 0
-
-    def source(self, consumer: str, sources: Sequence[str]) -> TopicReader:
-        return TopicReader(self.url, sources[0])
 
     def open(self) -> None:
         self._next_offset = 0

@@ -13,20 +13,23 @@ Subclass `ConsumerConformance` in a test module and define two fixtures:
 
 The suite creates the tables `conformance_effect` and `conformance_only_once` in the database.
 
-To test only a new broker, subclass `DeliveryConformance` and `HoldConformance`. To test only a new database, subclass
-`TransactionConformance`. The other `consumer_*` modules contain further suites that take the same fixtures.
+The other `consumer_*` modules contain further suites that take the same fixtures.
 """
 
 from __future__ import annotations
 
 from pillarbox_lab.conformance.consumer_deliveries import DeliveryConformance
 from pillarbox_lab.conformance.consumer_harness import BrokerUnderTest, ConsumerCapabilities
+from pillarbox_lab.conformance.consumer_operations import OperationsConformance
 from pillarbox_lab.conformance.consumer_parking import HoldConformance
+from pillarbox_lab.conformance.consumer_positions import PositionConformance
 from pillarbox_lab.conformance.consumer_transactions import TransactionConformance
 
 
-class ConsumerConformance(DeliveryConformance, HoldConformance, TransactionConformance):
-    """All delivery, hold and transaction tests, run against one broker and one database."""
+class ConsumerConformance(
+    DeliveryConformance, HoldConformance, PositionConformance, OperationsConformance, TransactionConformance
+):
+    """The tests that a broker's adapter must pass, run against one database."""
 
 
 __all__ = [
@@ -35,5 +38,7 @@ __all__ = [
     "ConsumerConformance",
     "DeliveryConformance",
     "HoldConformance",
+    "OperationsConformance",
+    "PositionConformance",
     "TransactionConformance",
 ]

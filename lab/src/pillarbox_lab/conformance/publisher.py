@@ -20,6 +20,7 @@ from pillarbox.brokers.publishing import Confirmed, Outcome, PublisherCapabiliti
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import to_headers
 from pillarbox_lab.conformance.publisher_harness import (
+    Arrived,
     PublisherHarness,
     PublisherUnderTest,
     arrived_exactly_once,
@@ -30,6 +31,8 @@ from pillarbox_lab.conformance.publisher_harness import (
 )
 from pillarbox_lab.conformance.publisher_order import PublisherOrderConformance
 from pillarbox_lab.conformance.publisher_outages import PublisherOutageConformance
+
+__all__ = ["Arrived", "PublisherConformance", "PublisherUnderTest"]
 
 
 class PublisherConformance(PublisherOrderConformance, PublisherOutageConformance):

@@ -6,7 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from pillarbox.brokers.registry import Broker
+from pillarbox.brokers.registry import BrokerAdapter
+from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.core.consumer import Consumer, ConsumerSettings
 from pillarbox_lab.isolated_consumer import IsolatedConsumer
 from pillarbox_lab.plans import MatrixColumn
@@ -39,13 +40,14 @@ class ConsumerConfig:
     output: Sequence[Any] = ()
 
     @property
-    def broker_or_reader(self) -> str | Broker:
+    def broker_or_reader(self) -> str | ResolvedBroker:
         """The broker URL, or the lab's own reader for RocketMQ, which Pillarbox cannot consume from."""
         if not self.broker.startswith("rocketmq:"):
             return self.broker
         from pillarbox_lab.clients.rocketmq import TopicReader
 
-        return TopicReader(self.broker)
+        adapter = BrokerAdapter(source=lambda url, consumer, sources, **_: TopicReader(self.broker, sources[0]))
+        return ResolvedBroker(adapter=adapter)
 
     def create_inbox_consumer(self) -> Consumer:
         """Return a Pillarbox consumer that has no handlers yet."""

@@ -22,7 +22,9 @@ class MemoryRecord(NamedTuple):
 
 
 class MemoryBroker:
-    """An in-memory broker. Pass it as ``Consumer(broker=...)``.
+    """An in-memory broker for Pillarbox's own tests. Pass it as ``Consumer(broker=...)``.
+
+    It has no URL, so its consumers send no heartbeats, do not prune, and ignore ``pillarbox pause``.
 
     Each new consumer name starts at the beginning of a topic. Consumers with the same name share the topic's messages.
 
@@ -133,6 +135,10 @@ class MemorySource:
         self._sources = tuple(sources)
         self._at_latest = set[str]()
 
+    @property
+    def outage_reason(self) -> str:
+        return "The in-memory broker is unavailable." if self._broker.unavailable else ""
+
     def start_at_latest(self, sources: Collection[str]) -> None:
         self._at_latest = set(sources)
 
@@ -213,4 +219,4 @@ class MemorySource:
 
     def _check_available(self) -> None:
         if self._broker.unavailable:
-            raise BrokerUnavailableError("The in-memory broker is unavailable.")
+            raise BrokerUnavailableError(self.outage_reason)

@@ -1,6 +1,5 @@
 """Read events from a broker and call their handlers. ``scheduling/workflow.py`` shows the steps for each message."""
 
-from pillarbox.brokers.registry import Broker
 from pillarbox.core.consumer.consumer import Consumer
 from pillarbox.core.consumer.coordination.lifecycle import RunningConsumer
 from pillarbox.core.consumer.handlers.decoding import FailedEvent, Received
@@ -12,7 +11,6 @@ from pillarbox.core.consumer.settings import FailurePolicy
 from pillarbox.support.config.consumer import ConsumerSettings
 
 __all__ = [
-    "Broker",
     "Consumer",
     "ConsumerSettings",
     "ConsumerStats",

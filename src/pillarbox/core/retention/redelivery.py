@@ -13,7 +13,7 @@ from typing import Final
 
 from pillarbox.brokers.consuming import TopicReader
 from pillarbox.brokers.resolved import ResolvedBroker
-from pillarbox.errors import BrokerUnavailableError, SourceMissingError
+from pillarbox.errors import BrokerUnavailableError, ConfigError, SourceMissingError
 from pillarbox.events.destination import Topic
 
 _TIMEOUT: Final = 10.0
@@ -47,6 +47,13 @@ def read_oldest_message_age(
     if broker.adapter.oldest_message_age:
         read_age = broker.load("oldest_message_age")
         return max(at_least, float(read_age(sources, timeout=_TIMEOUT)))
+
+    if not broker.adapter.subscriptions:
+        raise ConfigError(
+            f"The adapter for {broker.scheme}:// cannot tell how old the broker's messages are.",
+            fix="Add `oldest_message_age` to the BrokerAdapter, or `subscriptions` if the broker deletes acknowledged"
+            " messages (see docs/guides/custom-broker.md).",
+        )
 
     return max(at_least, _read_age_in_queues(broker, consumer, sources, received_ages))
 

@@ -17,7 +17,7 @@ from django.db import transaction
 from django.utils import timezone
 from django.utils.module_loading import module_has_submodule
 
-from pillarbox.core.consumer import Broker, ConsumerSettings, FailurePolicy, Received
+from pillarbox.core.consumer import ConsumerSettings, FailurePolicy, Received
 from pillarbox.core.consumer.parking.failure_handling import choose_error_action
 from pillarbox.effects.tracking import has_unresolved_effects
 from pillarbox.errors import (
@@ -85,7 +85,7 @@ class TaskConsumer(Consumer):
         *,
         backend: str = "default",
         atomic: bool = False,
-        broker: str | Broker | None = None,
+        broker: str | None = None,
         settings: ConsumerSettings | None = None,
         failures: FailurePolicy | None = None,
         broker_options: Mapping[str, Any] | None = None,

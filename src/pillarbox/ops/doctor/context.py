@@ -303,7 +303,7 @@ class CheckContext:
         self._databases = identify_inboxes({DEFAULT_OUTBOX: config}, [options.inbox] if options.inbox else [])
         self._statuses: dict[str, Status] = {}  # by the name of the database whose inbox they include
         self.broker = resolve_broker(config)
-        if self.broker.url:  # Fail early if the broker's client is not installed.
+        if self.broker.adapter.publisher:  # Fail early if the broker's client is not installed.
             self.broker.load("publisher")
 
     @property

@@ -81,7 +81,8 @@ class Poller:
 
     @property
     def outage_reason(self) -> str:
-        return getattr(self._source, "outage_reason", "")
+        source = self._source  # The polling thread can replace it at any time.
+        return "" if source is None else source.outage_reason
 
     def connect(self) -> None:
         source = self._open_source()
