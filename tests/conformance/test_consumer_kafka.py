@@ -21,6 +21,7 @@ class TestKafka(DeliveryConformance, HoldConformance):
 
 
 @pytest.mark.long
+@pytest.mark.services
 class TestOperations(OperationsConformance):
     """Clients would bypass a proxy in front of the shared cluster, so this uses a broker that advertises its proxy."""
 

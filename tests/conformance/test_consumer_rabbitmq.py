@@ -10,6 +10,7 @@ from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 from pillarbox_lab.conformance.consumer_parking import HoldConformance
 from tests.support.brokers.rabbitmq import Rabbit
 from tests.support.consumer.shared_database import shared_database
+from tests.support.servers.rabbitmq_management import with_api
 
 
 @pytest.fixture
@@ -53,4 +54,8 @@ class TestRabbitMQ4(TestRabbitMQ):
 
 
 @pytest.mark.long
-class TestOperations(OperationsConformance): ...
+class TestOperations(OperationsConformance):
+    @pytest.fixture(autouse=True)
+    def use_management_api(self, under_test: Rabbit) -> None:
+        """Only the management API counts the messages that a process has fetched."""
+        under_test.broker = with_api(under_test.broker)

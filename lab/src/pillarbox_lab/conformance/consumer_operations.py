@@ -1,17 +1,17 @@
-"""Conformance tests for what operators need from an adapter: readiness, lag, and the check before inbox pruning."""
+"""Conformance tests for what operators need from an adapter: readiness, lag, and inbox pruning."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 from urllib.parse import urlsplit
 
 import pytest
 from sqlalchemy import Engine
 
 from pillarbox.brokers.resolved import ResolvedBroker
-from pillarbox.core.retention.inbox_pruner import DAY
-from pillarbox.core.retention.redelivery import read_oldest_message_age
+from pillarbox.db.schema import inbox_event
 from pillarbox_lab.conformance.consumer_harness import WAIT, BrokerUnderTest, ConsumerHarness
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch
 from pillarbox_lab.proxy import FaultProxy
@@ -73,12 +73,21 @@ class OperationsConformance:
                 member.poll(0.0, 0)
                 time.sleep(0.1)
 
-    def test_old_inbox_records_may_be_pruned_if_the_broker_has_no_old_messages(self, harness: ConsumerHarness) -> None:
+    def test_old_inbox_record_is_pruned_if_the_broker_has_only_new_messages(
+        self, harness: ConsumerHarness, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """The adapter needs `topic_reader`, `oldest_message_age` or `subscriptions`."""
         consumer = harness.recording_consumer()
         harness.send(harness.message())
         with consumer.start() as running:
             harness.wait_until_finished(running, consumer, 1)
         harness.assert_all_acknowledged(consumer)
 
-        broker = ResolvedBroker.of(harness.under_test.broker)
-        assert read_oldest_message_age(broker, consumer.name, [harness.source], {}, at_least=DAY) == DAY
+        applied_at = datetime.now(UTC) - timedelta(days=200)
+        with harness.database.begin() as connection:
+            record = {"consumer": consumer.name, "event_id": "old", "applied_at": applied_at}
+            connection.execute(inbox_event.insert(), record)
+
+        monkeypatch.setenv("PILLARBOX_RETENTION__INTERVAL", "0.1")
+        with consumer.start() as running:
+            running.wait_until(lambda: harness.inbox_count(consumer) == 1, WAIT)
