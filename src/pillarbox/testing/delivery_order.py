@@ -26,10 +26,6 @@ class DueEvent:
     def id(self) -> str:
         return self.messages[0].event_id
 
-    @property
-    def type_and_key(self) -> tuple[str, str | None]:
-        return self.messages[0].event_type, self.messages[0].key
-
 
 def iterate_by_due_time(list_due_events: Callable[[], Sequence[DueEvent]]) -> Iterator[Message]:
     """Yield the messages of each event once, including the events that are added during the iteration.
@@ -43,7 +39,7 @@ def iterate_by_due_time(list_due_events: Callable[[], Sequence[DueEvent]]) -> It
     chain_lengths: dict[str, int] = {}  # By event ID. It is 0 for the events that existed at the start.
     next_chain_length = 0
     finished_ids: set[str] = set()
-    fired_timers: set[tuple[str, str | None]] = set()
+    has_fired_timer = False
 
     while True:
         events = list_due_events()
@@ -51,8 +47,8 @@ def iterate_by_due_time(list_due_events: Callable[[], Sequence[DueEvent]]) -> It
         for event in new_events:
             _check_chain_length(event, next_chain_length)
             chain_lengths[event.id] = next_chain_length
-            # The handlers' clock does not advance, so a timer that schedules itself again would be due forever.
-            if event.is_scheduled and event.type_and_key in fired_timers:
+            # The handlers' clock does not advance, so a timer that follows another one would be due too early.
+            if event.is_scheduled and has_fired_timer:
                 finished_ids.add(event.id)
 
         unfinished = [event for event in events if event.id not in finished_ids]
@@ -64,7 +60,7 @@ def iterate_by_due_time(list_due_events: Callable[[], Sequence[DueEvent]]) -> It
             yield from event.messages
             finished_ids.add(event.id)
             if event.is_scheduled:
-                fired_timers.add(event.type_and_key)
+                has_fired_timer = True
 
         next_chain_length = 1 + max(chain_lengths[event.id] for event in batch)
 

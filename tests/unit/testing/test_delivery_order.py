@@ -126,6 +126,24 @@ def test_a_timer_that_schedules_itself_again_repeats_in_the_next_call(
         assert pillarbox_outbox.deliver_to(shop.consumer, at=in_minutes(60)).applied == 2
 
 
+@pytest.mark.parametrize(
+    "follow_ups",
+    [{"reminded": ("expired", 1)}, {"reminded": ("placed", None), "placed": ("expired", 1)}],
+    ids=["directly", "through another event"],
+)
+def test_a_timer_that_follows_another_timer_waits_for_the_next_call(
+    shop: Shop, pillarbox_outbox: OutboxRecorder, follow_ups: dict[str, tuple[str, float | None]]
+) -> None:
+    shop.follow_ups = follow_ups
+    shop.commit("reminded", minutes=3)
+
+    pillarbox_outbox.deliver_to(shop.consumer, at=in_minutes(3))
+    assert shop.handled == [*follow_ups]
+
+    pillarbox_outbox.deliver_to(shop.consumer, at=in_minutes(4))
+    assert shop.handled == [*follow_ups, "expired"]
+
+
 def test_endless_follow_up_events_fail_the_test(
     shop: Shop, pillarbox_outbox: OutboxRecorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
