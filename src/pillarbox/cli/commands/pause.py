@@ -122,7 +122,7 @@ def _find_inboxes(systems: Systems, name: str) -> list[InboxAccess]:
         return inboxes
 
     _require_all_databases(systems, f"The other databases have no consumer {name!r}, so nothing was changed.")
-    fix = "If the consumer has its own database, add --inbox URL."
+    fix = "If the consumer has its own database, add --inbox URL. Code that uses Inbox or @once cannot be paused."
     if all_names:
         fix = f"Choose from {', '.join(sorted(all_names))}. {fix}"
 

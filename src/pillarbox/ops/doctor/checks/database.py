@@ -301,7 +301,7 @@ def privileges(context: CheckContext) -> Iterator[Evidence]:
         roles = [role for role, name in user_by_role.items() if name == user]
         outbox_roles = [role for role in roles if role != "consumer" or context.broker.is_outbox_database]
         if outbox.is_inbox_only:
-            for role in sorted(set(roles) - {"consumer", "operator"}):
+            for role in sorted(set(roles) - {"consumer", "operator", "reader"}):
                 yield unknown(f"the role {role} is checked only on an outbox", "pillarbox doctor --database OUTBOX_URL")
         elif outbox_roles:
             yield from _check_table_privileges(outbox, user, outbox_roles, server.TABLES["outbox"])
@@ -309,6 +309,8 @@ def privileges(context: CheckContext) -> Iterator[Evidence]:
             yield from _check_table_privileges(outbox, user, ["consumer"], ["pillarbox_event"])
 
         inbox_roles = [role for role in roles if role in ("consumer", "operator")]
+        if "reader" in roles and inbox.query(has_table, "pillarbox_inbox_event"):  # A producer may have no inbox.
+            inbox_roles.append("reader")
         if inbox_roles and inbox.dialect != "sqlite":
             inbox.query_tables(tables.newest_inbox_record_ages)  # Called only to raise if this database has no inbox.
             yield from _check_table_privileges(inbox, user, inbox_roles, server.TABLES["inbox"])
