@@ -259,3 +259,135 @@ tests:
       - expr: *rang
         eval_time: 30m
         exp_samples: []
+  # With the recommended grants, a relay cannot read the inbox, and reports `partial-view`. `pillarbox metrics` can read it.
+  - name: a healthy service has no ticket although its relay cannot read the inbox
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_relays{outbox="shop",job="relay"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="relay",cause="partial-view"}', values: 1x120}
+      - {series: 'pillarbox_outbox_relays{outbox="shop",job="metrics"}', values: 1x120}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: []
+  - name: only a relay that cannot read the inbox is scraped
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_relays{outbox="shop",job="relay"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="relay",cause="partial-view"}', values: 1x120}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="OutboxPartiallyReadable"}', value: 1}]
+  - name: no process can read everything
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_relays{outbox="shop",job="relay"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="relay",cause="partial-view"}', values: 1x120}
+      - {series: 'pillarbox_outbox_relays{outbox="shop",job="metrics"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="metrics",cause="partial-view"}', values: 1x120}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="OutboxPartiallyReadable"}', value: 1}]
+  - name: a pause does not page although the relay cannot see it
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_relays{outbox="shop",job="relay"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="relay",cause="partial-view"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="relay",cause="consumer-behind"}', values: 1x120}
+      - {series: 'pillarbox_outbox_relays{outbox="shop",job="metrics"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="metrics",cause="consumer-paused"}', values: 1x120}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: []
+  - name: a pause does not page if the relay can read the inbox
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_relays{outbox="shop",job="relay"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="relay",cause="consumer-paused"}', values: 1x120}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: []
+  - name: another consumer is slow during a pause
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_relays{outbox="shop",job="relay"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="relay",cause="partial-view"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="relay",cause="consumer-behind"}', values: 1x120}
+      - {series: 'pillarbox_outbox_relays{outbox="shop",job="metrics"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="metrics",cause="consumer-paused"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="metrics",cause="consumer-behind"}', values: 1x120}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="OutboxConsumerBehind"}', value: 1}]
+  - name: another consumer is dead during a pause
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_relays{outbox="shop",job="relay"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="relay",cause="partial-view"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="relay",cause="consumer-behind"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="relay",cause="consumer-down"}', values: 2x120}
+      - {series: 'pillarbox_outbox_relays{outbox="shop",job="metrics"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="metrics",cause="consumer-paused"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="metrics",cause="consumer-down"}', values: 2x120}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="OutboxConsumerDown"}', value: 1}]
+  - name: a consumer is slow, and only the relay is scraped
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_relays{outbox="shop",job="relay"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="relay",cause="partial-view"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="relay",cause="consumer-behind"}', values: 1x120}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="OutboxConsumerBehind"}', value: 1}, {labels: '{alertname="OutboxPartiallyReadable"}', value: 1}]
+  - name: a consumer is dead, and only the relay is scraped
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_relays{outbox="shop",job="relay"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="relay",cause="partial-view"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="relay",cause="consumer-down"}', values: 2x120}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="OutboxConsumerDown"}', value: 1}, {labels: '{alertname="OutboxPartiallyReadable"}', value: 1}]
+  - name: a pause in another service with the same outbox name does not hide a slow consumer
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_relays{outbox="shop",job="metrics"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="metrics",cause="consumer-behind"}', values: 1x120}
+      - {series: 'pillarbox_outbox_relays{outbox="shop",job="other"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="other",cause="consumer-paused"}', values: 1x120}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="OutboxConsumerBehind"}', value: 1}]
+  - name: a process that sees the pause still reports a slow consumer if it cannot read some other part
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_refresh_duration_seconds{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_relays{outbox="shop",job="metrics"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="metrics",cause="partial-view"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="metrics",cause="consumer-paused"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",job="metrics",cause="consumer-behind"}', values: 1x120}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="OutboxConsumerBehind"}', value: 1}, {labels: '{alertname="OutboxPartiallyReadable"}', value: 1}]

@@ -16,7 +16,16 @@ spec:
       metadata:
         serverAddress: http://prometheus.monitoring:9090
         # The relays and the metrics process report the same values, so `max` counts each source once.
-        query: sum(max by (source) (pillarbox_subscription_ready_events{consumer="stock"}))
+        # A relay that cannot read the inbox does not see a pause. Ignore it while another process reports one.
+        query: |
+          sum(max by (source) (
+            pillarbox_subscription_ready_events{consumer="stock"}
+            unless ignoring (cause, consumer, source) (
+              pillarbox_outbox_finding{cause="partial-view"}
+              unless ignoring (cause) pillarbox_outbox_finding{cause="consumer-paused"}
+              and on (outbox) pillarbox_outbox_finding{cause="consumer-paused"}
+            )
+          ))
         # One process for every 500 waiting events.
         threshold: "500"
         # If the metric is missing, keep the current number of processes. By default, KEDA would assume a lag of 0.

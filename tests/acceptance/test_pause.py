@@ -58,8 +58,9 @@ class Service:
     def resume(self, *options: str) -> Finished:
         return self.run("resume", self.name, *options)
 
-    def read_findings(self) -> dict[tuple[str, str], Any]:
-        return {(item["subject"], item["cause"]): item for item in self.run("status", "--json").json["findings"]}
+    def read_findings(self, *options: str) -> dict[tuple[str, str], Any]:
+        findings = self.run("status", "--json", *options).json["findings"]
+        return {(item["subject"], item["cause"]): item for item in findings}
 
     def write_heartbeat(self, **fields: Any) -> None:
         with self.harness.database.begin() as connection:
@@ -394,3 +395,23 @@ def test_a_pause_hides_only_the_lag_and_retries_of_its_consumer(service: Service
     after = service.read_findings().keys()
     assert before - after == {("stock", "consumer-behind"), ("stock", cause)}
     assert ("stock", "consumer-dead-letters") in after
+
+
+def test_a_pause_in_one_of_two_databases_does_not_hide_the_lag(
+    request: pytest.FixtureRequest, service: Service, tmp_path: Path
+) -> None:
+    url = f"sqlite:///{tmp_path / 'tenant.db'}"
+    with open_harness(request, url, "database", is_async=False) as harness:
+        service.write_heartbeat(stopped=True)
+        report = heartbeats.Report(sources=["orders"], buffered=100, lag=600.0)
+        with harness.database.begin() as connection:
+            heartbeats.write(connection, "stock", "host-2", report)
+
+        service.pause()
+        assert service.read_findings("--inbox", url).keys() >= {
+            ("stock", "consumer-paused"),
+            ("stock", "consumer-behind"),
+        }
+
+        service.pause("--inbox", url, "--timeout", "0.01")
+        assert ("stock", "consumer-behind") not in service.read_findings("--inbox", url)

@@ -5,6 +5,8 @@ import subprocess
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
+import yaml
+
 from services.apt import unpack
 from services.layout import Layout
 from tests.support.paths import ROOT
@@ -41,8 +43,16 @@ def assert_only_these_alerts_fire(scrape: str, alerts: Collection[str], folder: 
     _test_rules(scrape, firing, folder)
 
 
+def assert_keda_sees(scrape: str, events: int, folder: Path) -> None:
+    """Assert the result of the query on which ``keda.yaml`` scales the consumer."""
+    (trigger,) = yaml.safe_load((DEPLOY / "keda.yaml").read_text())["spec"]["triggers"]
+    samples = [{"labels": "{}", "value": events}]
+    _test_rules(scrape, {"expr": trigger["metadata"]["query"], "eval_time": "1m", "exp_samples": samples}, folder)
+
+
 def _test_rules(scrape: str, firing: Mapping[str, object], folder: Path) -> None:
-    samples = [line.rpartition(" ") for line in scrape.splitlines() if line.startswith("pillarbox_outbox")]
+    prefixes = ("pillarbox_outbox", "pillarbox_subscription")
+    samples = [line.rpartition(" ") for line in scrape.splitlines() if line.startswith(prefixes)]
     series = [{"series": name, "values": f"{float(value):f}x15"} for name, _, value in samples]
     test = {"interval": "1m", "input_series": series, "promql_expr_test": [firing]}
     file = folder / "alerts_test.yaml"

@@ -10,7 +10,7 @@ import typer
 from pillarbox.cli.app import make_app
 from pillarbox.ops.status.diagnose import CAUSES, runbook, runbooks
 from pillarbox.ops.telemetry.metrics import metric_names
-from tests.support.ops.prometheus import DEPLOY, assert_alerts_fire, promtool
+from tests.support.ops.prometheus import DEPLOY, assert_alerts_fire, assert_keda_sees, promtool
 
 
 @pytest.mark.integration  # downloads promtool
@@ -35,6 +35,16 @@ def test_grafana_dashboard_uses_valid_promql_and_existing_metrics(tmp_path: Path
     rules = [{"record": f"query{n}", "expr": query} for n, query in enumerate(queries)]
     (tmp_path / "board.yaml").write_text(json.dumps({"groups": [{"name": "board", "rules": rules}]}))
     promtool("check", "rules", tmp_path / "board.yaml")
+
+
+@pytest.mark.integration  # downloads promtool
+def test_keda_counts_replayed_events_that_the_relay_cannot_see(tmp_path: Path) -> None:
+    samples = [
+        'pillarbox_outbox_finding{outbox="a",job="relay",cause="partial-view"} 1',
+        'pillarbox_subscription_ready_events{outbox="a",job="relay",consumer="stock",source="orders"} 0',
+        'pillarbox_subscription_ready_events{outbox="a",job="metrics",consumer="stock",source="orders"} 1000',
+    ]
+    assert_keda_sees("\n".join(samples), 1000, tmp_path)
 
 
 def test_each_cause_has_a_runbook() -> None:
