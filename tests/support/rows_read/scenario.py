@@ -314,6 +314,8 @@ class Scenario:
         self._run_command("prune --once", PILLARBOX_RETENTION__ARCHIVE="table")
         # With --until-empty, the relay and the consumers prune at their end.
         self._run_command("relay --until-empty", exit_code=1, PILLARBOX_RETENTION__ARCHIVE="builtins:len")
+        # The command refuses while it knows a consumer of another broker.
+        self._query("DELETE FROM pillarbox_inbox_consumer WHERE consumer = 'shipping'")
         self._run_command("prune --part inbox --business-keys --keep 400d")
 
         with pytest.MonkeyPatch.context() as patch:

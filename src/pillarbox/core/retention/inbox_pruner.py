@@ -10,19 +10,16 @@ adjacent.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Final
 
 from sqlalchemy import Connection, Engine, delete, func, select, text
 
-from pillarbox.brokers.consuming import TopicReader
 from pillarbox.core.inbox.deduplication import BUSINESS_KEY_PREFIX
 from pillarbox.core.retention import inbox_selection
 from pillarbox.core.retention.policy import Throttle
 from pillarbox.core.retention.pruner import StepResult
-from pillarbox.core.retention.redelivery import has_older_messages
 from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import dialect_of, with_index
@@ -32,7 +29,6 @@ from pillarbox.effects.sql import count_expired_effects, delete_effects, delete_
 from pillarbox.errors import ConfigError, DatabaseBusyError
 from pillarbox.support.config.models import INBOX_RETENTION
 from pillarbox.support.text.logs import get_logger
-from pillarbox.support.text.wording import age
 
 log = get_logger("pillarbox.retention")
 
@@ -57,7 +53,7 @@ class InboxPruneSettings:
     If an event is redelivered after its inbox record was deleted, the consumer processes it a second time.
 
     Args:
-        keep: Seconds to keep a record. Check it with `check_keep`. Defaults to 30 days.
+        keep: Seconds to keep a record. Get it from `find_safe_period`. Defaults to 30 days.
         consumer: Delete only this consumer's records, and their completed effects. Defaults to all consumers.
         batch: The maximum number of records per transaction, up to 1,000. Defaults to 500.
         rate: The maximum number of records deleted per second. Defaults to 0, which means no limit.
@@ -87,33 +83,12 @@ class InboxPruneSettings:
             )
 
 
-def check_keep(keep: float, outbox_keep: float, reader: TopicReader | None = None, topics: Iterable[str] = ()) -> None:
-    """Raise ConfigError (PB-001) if an event may be delivered again after its inbox record was deleted.
+def requeue_window(outbox_keep: float) -> float:
+    """Return for how many seconds an operator can publish an event again, if the outbox keeps it for ``outbox_keep``.
 
-    That can happen while the outbox or the broker has the event. An outbox in another database may keep the event for
-    longer, and an operator can publish it again without a confirmation until it is `OLD_EVENT_DAYS` old.
-
-    Args:
-        keep: Seconds to keep an inbox record.
-        outbox_keep: Seconds for which the outbox keeps a published event, which an operator can requeue.
-        reader: The broker, if it keeps messages after they are consumed.
-        topics: The topics to check.
+    An outbox in another database may keep the event for longer, and needs no confirmation for `OLD_EVENT_DAYS`.
     """
-    fix = "Pass a longer --keep. If you accept that such events are processed twice, pass --force."
-    window = max(OLD_EVENT_DAYS * DAY, outbox_keep)
-    if keep <= window:
-        raise ConfigError(
-            f"Inbox records would be kept for {age(keep)}, but an event may be delivered again for {age(window)}.",
-            fix=fix,
-        )
-
-    for topic in topics:
-        if reader and has_older_messages(reader, topic, keep):
-            raise ConfigError(
-                f"The broker still has messages in {topic!r} that are older than {age(keep)}, and can deliver them"
-                " again.",
-                fix=fix,
-            )
+    return max(OLD_EVENT_DAYS * DAY, outbox_keep)
 
 
 class InboxPruner:

@@ -5,15 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from sqlalchemy import Engine, bindparam, text
+from sqlalchemy import Engine, bindparam, create_engine, text
 
+from pillarbox.cli.pruning import choose_inbox_keep
 from pillarbox.core.inbox.deduplication_sql import insert_record, insert_records
-from pillarbox.core.retention.inbox_pruner import DAY, InboxPruner, InboxPruneSettings, check_keep
+from pillarbox.core.retention.inbox_pruner import DAY, InboxPruner, InboxPruneSettings
 from pillarbox.core.retention.inbox_selection import Page, iter_consumers, read_page
 from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.effects import Effects
 from pillarbox.errors import ConfigError
+from pillarbox.support.config import Config
+from pillarbox.support.config.models import RetentionConfig
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 
@@ -118,8 +121,9 @@ def fail(key: str) -> None:
 
 @pytest.mark.parametrize(("keep", "outbox_keep"), [(5 * DAY, 0.0), (7 * DAY, 7 * DAY), (30 * DAY, 90 * DAY)])
 def test_retention_must_be_longer_than_the_redelivery_window(keep: float, outbox_keep: float) -> None:
+    outboxes = [Config(), Config(retention=RetentionConfig(keep=outbox_keep))]
     with pytest.raises(ConfigError, match="may be delivered again"):
-        check_keep(keep, outbox_keep)
+        choose_inbox_keep(outboxes, create_engine("sqlite://"), InboxPruneSettings(keep))
 
 
 def test_scan_finds_every_consumer_and_does_not_select_a_record_that_was_just_written(engine: Engine) -> None:

@@ -19,18 +19,15 @@ from sqlalchemy import Engine
 
 from pillarbox.core.consumer.coordination.context import ConsumerContext
 from pillarbox.core.consumer.coordination.monitoring import event_age
-from pillarbox.core.inbox import heartbeats
-from pillarbox.core.retention.inbox_pruner import (
-    DAY,
-    OLD_EVENT_DAYS,
-    REDELIVERY_WINDOW,
-    InboxPruner,
-    InboxPruneSettings,
-    delete_history,
-)
+from pillarbox.core.retention.inbox_pruner import InboxPruner, InboxPruneSettings, delete_history
 from pillarbox.core.retention.inbox_schedule import CLAIM_SECONDS, claim_scan, save_outcome, save_position
-from pillarbox.core.retention.redelivery import read_oldest_message_age
-from pillarbox.db import clock
+from pillarbox.core.retention.redelivery import (
+    Receiver,
+    UncheckedBroker,
+    find_safe_period,
+    find_shortest_period,
+    read_receivers,
+)
 from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.db.connections.sharing import Registry, database_key, shared_pool
 from pillarbox.db.connections.transactions import Transactions
@@ -158,9 +155,8 @@ class _Scan:
         self._stopping = stopping
         self._position = position
         self._scanned = 0
-        # A requeue or a replay can publish a second copy this long after the first one.
-        self._requeue_window = max(OLD_EVENT_DAYS * DAY, retention.keep)
-        keep = max(retention.keep_inbox, self._requeue_window + REDELIVERY_WINDOW)
+        self._outbox_keep = retention.keep
+        keep = find_shortest_period(retention.keep_inbox, outbox_keep=retention.keep)
         self._settings = InboxPruneSettings(keep, runtime.name, rate=retention.rate, share=share)
 
     def run(self, min_pause: float) -> None:
@@ -193,20 +189,22 @@ class _Scan:
 
     def _delete_expired(self) -> str:
         """Delete the expired records. Return why nothing was deleted, or an empty string."""
+        broker = self._runtime.broker
+        own = Receiver(self._name, broker.scheme, self._runtime.sources, received_ages=self._read_received_ages())
         # The consumer's other processes may read other sources, and they share its records.
-        beats = self._database.read(partial(heartbeats.read, consumer=self._name))
-        sources = set(self._runtime.sources)
-        for beat in beats:
-            if beat.report.broker == self._runtime.broker.scheme:
-                sources.update(beat.report.sources)
-            elif beat.age < self._settings.keep:
-                return f"Its process {beat.instance} reads another broker ({beat.report.broker})."
+        others = self._database.read(partial(read_receivers, consumer=self._name))
 
-        message_age = self._read_oldest_message_age(sorted(sources))
-        # A database clock that has jumped forward makes the records look older, but not the broker's messages.
-        clock_lead = max(0.0, (self._database.read(clock.read) - datetime.now(UTC)).total_seconds())
+        period = find_safe_period(
+            self._database,
+            [own, *others],
+            {broker.scheme: [broker]},
+            keep=self._settings.keep,
+            outbox_keep=self._outbox_keep,
+        )
+        if isinstance(period, UncheckedBroker):
+            return f"Its process {period.receiver.instance} reads another broker ({period.receiver.scheme})."
 
-        settings = replace(self._settings, keep=message_age + self._requeue_window + clock_lead)
+        settings = replace(self._settings, keep=period.keep)
         entry_id = str(uuid5(NAMESPACE_OID, f"{self._name} {datetime.now(UTC):%F}"))  # One audit entry for each day.
         action = Action("prune", f"inbox records older than {age(settings.keep)}", self._name, "retention", entry_id)
         pruner = InboxPruner(self._engine, settings, action=action, after=self._position)
@@ -214,7 +212,7 @@ class _Scan:
         if deleted:
             return ""
 
-        return f"The broker can still deliver messages that are up to {age(message_age)} old."
+        return f"The broker can still deliver messages that are up to {age(period.message_age)} old."
 
     def _run_steps(self, pruner: InboxPruner) -> Iterator[int]:
         """Yield the number of records in each batch, and then advance the position past it."""
@@ -230,10 +228,9 @@ class _Scan:
             self._save_position(CLAIM_SECONDS + step.pause)
             self._stopping.wait(step.pause)
 
-    def _read_oldest_message_age(self, sources: list[str]) -> float:
-        runtime = self._runtime
+    def _read_received_ages(self) -> dict[str, float]:
         received_ages = dict[str, float]()
-        for message in runtime.loop_state().buffered:
+        for message in self._runtime.loop_state().buffered:
             if message.payload is not None:  # Another producer's message may have only the time at which it was parsed.
                 continue
 
@@ -241,8 +238,7 @@ class _Scan:
             if seconds > received_ages.get(message.source, 0.0):
                 received_ages[message.source] = seconds
 
-        at_least = self._settings.keep - self._requeue_window
-        return read_oldest_message_age(runtime.broker, self._name, sources, received_ages, at_least)
+        return received_ages
 
     def _save_position(self, pause: float) -> None:
         self._database.write(partial(save_position, consumer=self._name, position=self._position, pause=pause))

@@ -1,0 +1,132 @@
+"""`pillarbox prune --part inbox` keeps a record while any broker may deliver its event again."""
+
+import re
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from sqlalchemy import Engine, NullPool, create_engine, insert, select, update
+
+from pillarbox import Event, Outbox, install, relay_for
+from pillarbox.core.inbox import heartbeats
+from pillarbox.db.schema import inbox_consumer, inbox_event
+from tests.support.brokers.any_broker import open_broker
+from tests.support.cli.processes import Finished, Inline
+
+
+def days_ago(days: float) -> datetime:
+    return datetime.now(UTC) - timedelta(days=days)
+
+
+@pytest.fixture
+def engine(postgres_url: str) -> Engine:
+    """Return an inbox whose records are named after their age."""
+    engine = create_engine(postgres_url, poolclass=NullPool)
+    install(engine, ["inbox"])
+    rows = [{"consumer": "stock", "event_id": f"{days}d", "applied_at": days_ago(days)} for days in (40, 100)]
+    with engine.begin() as connection:
+        connection.execute(insert(inbox_event), rows)
+    return engine
+
+
+def add_stopped_consumer(engine: Engine, broker_url: str, source: str) -> None:
+    report = heartbeats.Report(broker_url.partition(":")[0], [source], stopped=True)
+    with engine.begin() as connection:
+        heartbeats.write(connection, "stock", "host-1", report)
+        connection.execute(update(inbox_consumer).values(seen_at=days_ago(40)))
+
+
+def read_records(engine: Engine) -> set[str]:
+    with engine.connect() as connection:
+        return set(connection.scalars(select(inbox_event.c.event_id)))
+
+
+def prune(inline: Inline, engine: Engine, *options: str) -> Finished:
+    env = {"PILLARBOX_DATABASE": engine.url.render_as_string(hide_password=False)}
+    return inline.run("prune", "--part", "inbox", *options, env=env)
+
+
+def configure_outboxes(inline: Inline, url: str, **broker_by_name: str) -> None:
+    sections = []
+    for name, broker in broker_by_name.items():
+        install(url, ["outbox"], table_prefix=f"{name}_")
+        sections.append(f'[outboxes.{name}]\ndatabase = "{url}"\ntable_prefix = "{name}_"\nbroker = "{broker}"\n')
+    (inline.folder / "pillarbox.toml").write_text("".join(sections))
+
+
+@pytest.fixture
+def redis_with_entry(request: pytest.FixtureRequest, engine: Engine, redis_url: str) -> Iterator[str]:
+    """Provide the URL of a Redis in which the consumer has not read an entry. The parameter is its age in days."""
+    with open_broker(request, "redis") as redis:
+        stream = redis.new_source()
+        redis.streams.client.xadd(stream, {"body": ""}, id=f"{days_ago(request.param).timestamp() * 1_000:.0f}-0")
+        add_stopped_consumer(engine, redis_url, stream)
+        yield redis_url
+
+
+@pytest.mark.parametrize("redis_with_entry", [40], indirect=True)
+def test_an_old_redis_entry_needs_a_longer_period(inline: Inline, engine: Engine, redis_with_entry: str) -> None:
+    refused = prune(inline, engine, "--broker", redis_with_entry)
+    assert (refused.code, read_records(engine)) == (3, {"40d", "100d"})
+    assert prune(inline, engine).assert_stderr("--broker").code == 3
+
+    (advised,) = re.findall(r"--keep\s+(\d+d)", refused.err)
+    assert prune(inline, engine, "--broker", redis_with_entry, "--keep", advised).code == 0
+    assert read_records(engine) == {"40d"}
+
+
+@pytest.mark.parametrize("redis_with_entry", [20], indirect=True)
+def test_a_record_stays_while_the_broker_may_have_a_requeued_copy(
+    inline: Inline, engine: Engine, redis_with_entry: str
+) -> None:
+    result = prune(inline, engine, "--broker", redis_with_entry)
+
+    assert (result.code, read_records(engine)) == (0, {"40d"})
+    result.assert_stderr("kept for 41 days")
+
+
+def test_the_queue_of_a_stopped_consumer_must_be_empty(
+    request: pytest.FixtureRequest, inline: Inline, engine: Engine, rabbitmq_url: str
+) -> None:
+    with open_broker(request, "rabbitmq") as rabbitmq:
+        queue = rabbitmq.new_source()
+        rabbitmq.send_raw(queue, b"{}")
+        add_stopped_consumer(engine, rabbitmq.broker, queue)
+        assert prune(inline, engine, "--broker", rabbitmq.broker).code == 4
+        assert prune(inline, engine, "--broker", rabbitmq.broker, "--consumer", "tasks").code == 0
+        assert read_records(engine) == {"40d", "100d"}
+
+        add_stopped_consumer(engine, rabbitmq.broker, rabbitmq.new_source())
+        assert prune(inline, engine, "--broker", rabbitmq.broker).code == 0
+        assert not read_records(engine)
+
+
+@pytest.mark.parametrize("has_heartbeat", [True, False])
+def test_the_broker_of_each_outbox_that_shares_the_inbox_is_checked(
+    inline: Inline, engine: Engine, postgres_url: str, has_heartbeat: bool
+) -> None:
+    configure_outboxes(inline, postgres_url, mail="database", shop="database", web="database")
+    with engine.begin() as connection:
+        Outbox(table_prefix="shop_").add(connection, Event({}, type="order.placed"), to="orders")
+    relay_for(postgres_url, "database", table_prefix="shop_").run(until_empty=True)
+    with engine.begin() as connection:
+        connection.exec_driver_sql("UPDATE pillarbox_shop_broker_message SET published_at = now() - interval '40 days'")
+    if has_heartbeat:
+        add_stopped_consumer(engine, "database", "orders")
+
+    for selection in ([], ["--outbox", "mail"]):
+        result = inline.run("prune", "--part", "inbox", *selection)
+        assert (result.code, read_records(engine)) == (3, {"40d", "100d"})
+        result.assert_stderr("'orders'")
+
+
+@pytest.mark.parametrize("redis_with_entry", [1], indirect=True)
+def test_outboxes_with_different_kinds_of_broker_need_no_force(
+    inline: Inline, engine: Engine, postgres_url: str, redis_with_entry: str
+) -> None:
+    configure_outboxes(inline, postgres_url, mail="database", shop=redis_with_entry)
+    with engine.begin() as connection:
+        heartbeats.write(connection, "mailer", "host-2", heartbeats.Report("database", ["mails"]))
+
+    assert inline.run("prune", "--part", "inbox").code == 0
+    assert not read_records(engine)
