@@ -20,7 +20,7 @@ from pillarbox.brokers.registry import (
     get_adapter,
     scheme_of,
 )
-from pillarbox.db.connections.credentials import url_of
+from pillarbox.db.connections.sharing import database_key
 from pillarbox.errors import ConfigError, InvalidConsumerError, InvalidUrlError
 from pillarbox.support.config.locations import BrokerValue, BrokerWithOptions
 from pillarbox.support.text.masking import mask_whole_url
@@ -104,10 +104,10 @@ class ResolvedBroker:
 
     @property
     def key(self) -> object:
-        """A value that is equal for outboxes that share this broker."""
+        """A value that is equal only for outboxes that share this broker."""
         location = self.location
         if isinstance(location, OutboxDatabase):
-            return url_of(location.database), location.table_prefix
+            return database_key(location.database), location.table_prefix
         return self.url or type(self.custom_publisher)
 
     @property

@@ -13,11 +13,14 @@ import typer
 
 from pillarbox.cli.command import CommandContext, Result, command, group
 from pillarbox.cli.options import By, Limit, Reason, option
+from pillarbox.cli.outboxes import combine, map_outboxes
 from pillarbox.cli.output import table
+from pillarbox.errors import EffectNotFoundError, PillarboxError
 from pillarbox.support.text.wording import adapt_commands
 
 if TYPE_CHECKING:
     from pillarbox.ops.repair.effects import EffectDetails
+    from pillarbox.support.config import Config
 
 app = group("List or resolve external calls with an unknown outcome.")
 
@@ -25,7 +28,7 @@ EffectId = Annotated[str, typer.Argument(metavar="EFFECT_ID", help="The effect's
 
 
 @app.command("list")
-@command("database")
+@command("database", "outbox")
 def list_effects(
     context: CommandContext,
     consumer: Annotated[str | None, option("--consumer NAME", "Only effects of this consumer.")] = None,
@@ -41,28 +44,36 @@ def list_effects(
     from pillarbox.db.connections.transactions import Transactions
     from pillarbox.ops.repair.effects import in_doubt
 
-    with context.open_inbox() as engine:
-        effects = Transactions(engine).read(
-            lambda connection: in_doubt(connection, consumer=consumer, older_than=older_than, limit=limit)
-        )
+    inboxes = _select_inboxes(context)
 
-    columns = ("effect", "consumer", "event", "step", "state", "attempts", "started at", "error")
-    rows = [
-        (row.id, row.consumer, row.event_id, row.step, row.state, row.attempts, row.started_at, row.error_type)
-        for row in effects
-    ]
-    data = {"effects": [effect._asdict() for effect in effects]}
-    return Result(data, lambda: table(columns, rows) if rows else "No effect is in doubt.")
+    def list_in(config: Config) -> Result:
+        if len(inboxes) > 1 and _has_only_outbox(config):
+            return Result({"effects": []}, lambda: "This database has only an outbox.", empty=True)
+
+        with context.open_inbox(config) as engine:
+            effects = Transactions(engine).read(
+                lambda connection: in_doubt(connection, consumer=consumer, older_than=older_than, limit=limit)
+            )
+
+        columns = ("effect", "consumer", "event", "step", "state", "attempts", "started at", "error")
+        rows = [
+            (row.id, row.consumer, row.event_id, row.step, row.state, row.attempts, row.started_at, row.error_type)
+            for row in effects
+        ]
+        data = {"effects": [effect._asdict() for effect in effects]}
+        return Result(data, lambda: table(columns, rows) if rows else "No effect is in doubt.", empty=not rows)
+
+    return combine(map_outboxes(inboxes, list_in))
 
 
 @app.command("show")
-@command("database")
+@command("database", "outbox")
 def show_effect(context: CommandContext, effect_id: EffectId) -> Result:
     """Show an effect's last error, response and resolutions."""
     from pillarbox.db.connections.transactions import Transactions
     from pillarbox.ops.repair.effects import read_details
 
-    with context.open_inbox() as engine:
+    with context.open_inbox(_find_inbox(context, effect_id)) as engine:
         details = Transactions(engine).read(lambda connection: read_details(connection, effect_id))
 
     data = details._asdict() | {
@@ -73,7 +84,7 @@ def show_effect(context: CommandContext, effect_id: EffectId) -> Result:
 
 
 @app.command("resolve")
-@command("database")
+@command("database", "outbox")
 def resolve_effect(
     context: CommandContext,
     effect_id: EffectId,
@@ -113,7 +124,7 @@ def resolve_effect(
     else:
         decision = Decision("not_done", by=by, reason=reason)
 
-    with context.open_inbox() as engine:
+    with context.open_inbox(_find_inbox(context, effect_id)) as engine:
         previous = Transactions(engine).write(
             lambda connection: resolve(connection, effect_id, decision, started=force)
         )
@@ -127,6 +138,53 @@ def resolve_effect(
     selection = shlex.join([previous.event_id, "--consumer", previous.consumer])
     hint = f"If the event is a dead letter, replay it: pillarbox failures replay {selection}"
     return Result(data, lambda: [f"{effect_id}: {decision.kind}.", adapt_commands(hint)])
+
+
+def _select_inboxes(context: CommandContext) -> dict[str, Config]:
+    """Return the settings of each selected inbox, under the name of the first outbox that has it."""
+    from pillarbox.wiring.inboxes import identify_inboxes
+
+    return {next(iter(inbox.outboxes)): inbox.config for inbox in identify_inboxes(context.settings_by_outbox())}
+
+
+def _has_only_outbox(config: Config) -> bool:
+    from pillarbox.db.inspection import is_outbox_only
+    from pillarbox.wiring.databases import open_installation
+
+    with open_installation(config) as transactions:
+        return transactions.read(is_outbox_only)
+
+
+def _find_inbox(context: CommandContext, effect_id: str) -> Config:
+    """Return the only selected inbox that can have this effect.
+
+    Two tenants that have received the same event have the same effect ID, but their calls can have different outcomes.
+    """
+    from pillarbox.db.connections.transactions import Transactions
+    from pillarbox.effects.sql import read_effect_details
+
+    inboxes = _select_inboxes(context)
+    if len(inboxes) == 1:
+        return next(iter(inboxes.values()))
+
+    def has_effect(config: Config) -> bool:
+        if _has_only_outbox(config):
+            return False
+        with context.open_inbox(config) as engine:
+            return Transactions(engine).read(lambda connection: read_effect_details(connection, effect_id)) is not None
+
+    names = []
+    for name, outcome in map_outboxes(inboxes, has_effect).items():
+        if isinstance(outcome, PillarboxError):
+            raise outcome
+        if outcome:
+            names.append(name)
+
+    if not names:
+        raise EffectNotFoundError(f"There is no effect {effect_id!r}.")
+    if len(names) > 1:
+        raise typer.BadParameter(f"several inboxes have this effect; choose one with --outbox: {', '.join(names)}")
+    return inboxes[names[0]]
 
 
 def _render_details(record: EffectDetails) -> object:

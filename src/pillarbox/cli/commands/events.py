@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping
 from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -56,8 +57,11 @@ def redirect(
     from pillarbox.wiring.databases import open_tables
 
     request = Redirect(old=old, new=new, by=by, reason=reason)
+    configured = context.configured_outboxes()
 
     def count(config: Config) -> tuple[Config, int]:
+        if _is_consuming_service(config, configured):
+            return config, 0
         with open_tables(config) as transactions:
             return config, request.count(transactions)
 
@@ -104,10 +108,13 @@ def cancel(
     from pillarbox.wiring.databases import open_tables
 
     event_id = parse_event_id(event_id)
+    configured = context.configured_outboxes()
 
     def cancel_in(config: Config) -> Result:
-        with open_tables(config) as transactions:
-            result = transactions.write(partial(scheduled.cancel, event_id=event_id, by=by, reason=reason))
+        result = CancelResult.NOT_FOUND
+        if not _is_consuming_service(config, configured):
+            with open_tables(config) as transactions:
+                result = transactions.write(partial(scheduled.cancel, event_id=event_id, by=by, reason=reason))
 
         message = _CANCEL_MESSAGES[result].format(event_id=event_id)
         code = ExitCode.OK if result else ExitCode.FAILED
@@ -145,8 +152,11 @@ def erase(
 
     erasure = Erasure(aggregate_type, aggregate_id, by=by, reason=reason, cancel_unsent=cancel_unsent)
     configs = context.settings_by_outbox()
+    configured = context.configured_outboxes()
 
-    def find(config: Config) -> AggregateEvents:
+    def find(config: Config) -> AggregateEvents | None:
+        if _is_consuming_service(config, configured):
+            return None
         with open_tables(config) as transactions:
             return erasure.find(transactions)
 
@@ -164,7 +174,7 @@ def erase(
         if isinstance(outcome, PillarboxError):
             raise outcome
 
-    aggregates = without_errors(outcomes)
+    aggregates = {name: events for name, events in without_errors(outcomes).items() if events is not None}
     event_ids = {event_id for aggregate in aggregates.values() for event_id in aggregate.event_ids}
     for config in configs.values():
         event_ids |= erase_in_broker(config, dry_run=True)
@@ -188,7 +198,8 @@ def erase(
             for name, aggregate in aggregates.items():
                 with open_tables(configs[name]) as transactions:
                     erasure.erase_outbox(transactions, aggregate)
-                erase_in_broker(configs[name], dry_run=False)
+            for config in configs.values():
+                erase_in_broker(config, dry_run=False)
             deleted = sum(erasure.erase_parked(inbox, event_ids) for inbox in opened)
 
         effects = sum(erasure.erase_inbox(inbox, event_ids, dry_run=dry_run) for inbox in opened)
@@ -240,6 +251,17 @@ def discard_unfinished(
         f" {counted(work.messages, 'broker message')} and {counted(work.parked, 'consumer event')} in {name}."
     )
     return Result({"database": name, "dry_run": dry_run, **work._asdict()}, lambda: message)
+
+
+def _is_consuming_service(config: Config, configured: Mapping[str, Config]) -> bool:
+    """Return True for one of several databases that has only an inbox. A single such database is the wrong one."""
+    from pillarbox.db.inspection import is_inbox_only
+    from pillarbox.wiring.databases import open_installation
+
+    if len(configured) == 1:
+        return False
+    with open_installation(config) as transactions:
+        return transactions.read(is_inbox_only)
 
 
 def _render_erasure(data: dict[str, Any]) -> list[str]:

@@ -18,7 +18,7 @@ from pillarbox.support.text.logs import get_logger
 
 log = get_logger("pillarbox.retention")
 
-_LOCK_NUMBER: Final = 0x70696C6C617263  # PostgreSQL's advisory lock key. It must differ from the migration lock's.
+_LOCK_NUMBER: Final = 0x70696C6C617263  # The base of PostgreSQL's advisory lock key.
 
 
 class PruneLock(Protocol):

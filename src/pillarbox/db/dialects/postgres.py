@@ -66,7 +66,8 @@ class PostgresDialect(Dialect):
         return statement.on_conflict_do_update(index_elements=table.primary_key, set_=merge(statement.excluded))
 
     def advisory_lock(self, naming: Naming, *, number: int, name: str) -> AdvisoryLock:
-        key = naming.postgres_lock(number)
+        # Advisory locks apply to the whole database. The table's OID separates the outboxes in different schemas.
+        key = f"{number} # '{naming.name('pillarbox_meta')}'::regclass::oid::bigint"
         # A session keeps the lock while it is connected, so "SELECT true" is enough to check that the lock is held.
         return AdvisoryLock(
             try_acquire=f"SELECT pg_try_advisory_lock({key})",

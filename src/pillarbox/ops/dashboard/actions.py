@@ -167,7 +167,8 @@ def _preview_failures(sources: Sources, query: Fields) -> Preview:
 
     subject = " → ".join(filter(None, (query["id"] or query["type"], query["to"], consumer)))
     data = [query["inbox"], consumer, ids, list(snapshot.was_dead), snapshot.last_failed_at]
-    context = {"failures": preview, "status": sources.status().result()}
+    inbox = query["inbox"] if consumer and len(sources.systems.inboxes) > 1 else None
+    context = {"failures": preview, "status": sources.status().result(), "inbox": inbox}
     event_id = selection[0] if isinstance(selection, list) else None
     return Preview(subject, len(snapshot), data, context, event_id=event_id)
 

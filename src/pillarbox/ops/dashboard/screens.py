@@ -56,7 +56,8 @@ def events(sources: Sources, query: Fields) -> Context:
 
     result = sources.find(criteria, before).result()
     # Without criteria, the screen refreshes itself. It must not scan the parked events each time.
-    inboxes = () if query["before"] or criteria == EventFilter() else sources.systems.inboxes
+    skips_failures = query["before"] or criteria == EventFilter()
+    inboxes = {} if skips_failures else sources.query_inboxes(lambda inbox: sources.find_in_inbox(inbox, criteria))
 
     deliveries = result.value.deliveries if result.value else ()
     event_ids = [delivery.event.event_id for delivery in deliveries]
@@ -68,7 +69,7 @@ def events(sources: Sources, query: Fields) -> Context:
         "result": result,
         "lookups": lookups,
         "deliveries": add_consumer_states(deliveries, states, complete=complete),
-        "inboxes": {inbox.name: sources.find_in_inbox(inbox, criteria).result() for inbox in inboxes},
+        "inboxes": _wait_for_results(inboxes),
     }
 
 

@@ -85,23 +85,25 @@ class Sources:
     def _read_outbox(self, read: Callable[[Connection], T], empty: T) -> T:
         return self.transactions.read(lambda connection: empty if is_inbox_only(connection) else read(connection))
 
-    def _list_consumer_inboxes(self) -> Sequence[InboxAccess]:
-        """Return the inboxes, without the other outboxes' databases that have no consumer of this outbox."""
-        has_other_inboxes = len(self.systems.inboxes) > len(self.own_inboxes)
-        if not has_other_inboxes:
-            return self.systems.inboxes
+    def query_inboxes(self, start: Callable[[InboxAccess], CachedQuery[T]]) -> dict[str, CachedQuery[T]]:
+        """Start a query on the outbox's own inboxes, and on the other inboxes that may have its consumers.
+
+        Any other inbox may be another tenant's, so this outbox's pages must not offer to repair its events.
+        """
+        queries = {name: start(inbox) for name, inbox in self.own_inboxes.items()}
+        others = [inbox for inbox in self.systems.inboxes if inbox.name not in queries]
+        if not others:
+            return queries
 
         status = self.status().result().value
-        if status is None:
-            return self.systems.inboxes
+        if status is None:  # Only the status can tell which inboxes matter. Until then, their results are pending.
+            return queries | {inbox.name: CachedQuery[T]() for inbox in others}
 
-        in_use = {consumer.database for consumer in status.facts.consumers}
-        names = {*self.own_inboxes, *in_use, *status.facts.unread_inboxes}
-        return [inbox for inbox in self.systems.inboxes if inbox.name in names]
+        names = {consumer.database for consumer in status.facts.consumers} | {*status.facts.unread_inboxes}
+        return queries | {inbox.name: start(inbox) for inbox in others if inbox.name in names}
 
     def inboxes(self) -> dict[str, CachedQuery[consumers.InboxFacts]]:
-        inboxes = self._list_consumer_inboxes()
-        return {inbox.name: self._panels.get(inbox.name, partial(self.read_inbox, inbox)) for inbox in inboxes}
+        return self.query_inboxes(lambda inbox: self._panels.get(inbox.name, partial(self.read_inbox, inbox)))
 
     def read_inbox(self, inbox: InboxAccess) -> consumers.InboxFacts:
         return inbox.transactions.read(partial(consumers.read_inbox_facts, optional=inbox.optional))
@@ -114,8 +116,7 @@ class Sources:
                 inbox.transactions.read(partial(check_schema, part="inbox"))
             return inbox.transactions.read(read)
 
-        inboxes = self._list_consumer_inboxes()
-        return {inbox.name: self._panels.get((name, inbox.name), partial(read_checked, inbox)) for inbox in inboxes}
+        return self.query_inboxes(lambda inbox: self._panels.get((name, inbox.name), partial(read_checked, inbox)))
 
     def audit_logs(self) -> dict[str, CachedQuery[list[audit.AuditEntry]]]:
         outbox_log = self.outbox("log", audit.read_outbox_entries, list[audit.AuditEntry]())

@@ -23,7 +23,8 @@ _OUTBOX_OPTIONS: Final = ("--database", "--outbox", "--table-prefix")
 _ACCEPTED_OPTIONS: Final = {
     **dict.fromkeys(("runbook", "asyncapi", "demo", "lab", "debezium plugin"), ()),
     **dict.fromkeys(("run", "consume"), ("--config",)),
-    **dict.fromkeys(("config", "effects"), ("--config", "--database")),
+    "config": ("--config", "--database"),
+    "effects": ("--config", "--database", "--outbox"),
 }
 
 

@@ -3,6 +3,7 @@
 import re
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from starlette.testclient import TestClient
@@ -10,6 +11,7 @@ from starlette.testclient import TestClient
 from pillarbox import install
 from pillarbox.db.queries import events
 from pillarbox.ops.dashboard import Dashboard, sources
+from pillarbox.ops.queries import consumer_states
 from tests.support.cli.processes import Inline
 from tests.support.cli.shop import Shop, parked_event
 from tests.support.ops.dashboard import SECRET, DashboardHarness, DashboardPage, login, on_servers
@@ -69,6 +71,18 @@ def test_find_in_one_service_says_that_it_omits_the_other(inline: Inline, databa
     assert "complete" not in output
     assert "No other outbox was searched" in output
     assert "[outboxes]" in output
+
+
+def test_a_search_asks_each_inbox_once(dashboard: DashboardHarness, inline: Inline, databases: dict[str, str]) -> None:
+    configure(inline, databases)
+
+    with patch.object(consumer_states, "_read_rows", wraps=consumer_states._read_rows) as look_up:
+        run_find(inline)
+        by_command = look_up.call_count
+        look_up.reset_mock()
+        open_page(dashboard, databases, "/?q=1").assert_text("order.placed", "payment.accepted")
+
+    assert (by_command, look_up.call_count) == (2, 2)
 
 
 def test_find_names_only_the_outboxes_that_it_searched_to_the_end(inline: Inline, databases: dict[str, str]) -> None:

@@ -274,6 +274,9 @@ def check_effects(facts: Facts) -> Iterator[Finding]:
         else:
             title = gettext("Consumer {name!r} has at least {count:,} effects in doubt", name=consumer, count=count)
 
+        databases = {beat.database for view in facts.consumers if view.name == consumer for beat in view.heartbeats}
+        is_elsewhere = databases and facts.database not in databases
+        selection = ["--database", "URL"] if is_elsewhere else []
         yield Finding(
             cause="effects-in-doubt",
             severity="warning",
@@ -282,7 +285,7 @@ def check_effects(facts: Facts) -> Iterator[Finding]:
                 "Check with the external service whether each call took effect,"
                 " and record the result with `pillarbox effects resolve`."
             ),
-            commands=[join(["pillarbox", "effects", "list", "--consumer", consumer])],
+            commands=[join(["pillarbox", "effects", "list", "--consumer", consumer, *selection])],
             since=since,
             events=count if is_exact else None,
             subject=consumer,

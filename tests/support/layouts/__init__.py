@@ -1,0 +1,1 @@
+"""The layouts, the rows and the comparison of `tests/acceptance/test_layouts.py`."""
