@@ -18,6 +18,7 @@ from pillarbox.ops.queries import parked_health
 from pillarbox.ops.queries.consumer_health import ParkedFacts
 
 T = TypeVar("T")
+D = TypeVar("D")
 
 MAX_SLOW_FAILURES: Final = 2
 """A reader skips its remaining queries after this many timeouts, which limits the duration of a status."""
@@ -49,9 +50,9 @@ class PartialReader:
         self,
         name: str,
         query: Callable[[Connection], T],
-        default: T,
+        default: D,
         tolerate: type[DatabaseError] = DatabaseError,
-    ) -> T:
+    ) -> T | D:
         """Return the query's result, or `default` if it is skipped or raises an error of the class `tolerate`."""
         if len(self._slow_failures) >= MAX_SLOW_FAILURES:
             self.errors[name] = self._slow_failures[-1]
