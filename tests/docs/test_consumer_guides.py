@@ -1,4 +1,4 @@
-"""The recipes for dead letters, middleware, Flask and periodic events work with a real relay and consumer."""
+"""The recipes for dead letters, middleware, effects, Flask and periodic events work with a real consumer."""
 
 import sys
 from pathlib import Path
@@ -78,6 +78,48 @@ with box.running():
 assert seen == sent
 """
     run_after_page("guides/consumers.md", script, tmp_path)
+
+
+def test_a_new_mailer_sends_no_email_for_an_old_order(tmp_path: Path) -> None:
+    script = """
+emails = []
+print = lambda message, event_id: emails.append(event_id)
+add(Event(OrderCreated("old"), key="1"))
+box.run_consumers = False
+with box.running():
+    wait_until(lambda: query("SELECT id FROM pillarbox_receipt"))
+box.run_consumers = True
+with box.running():
+    wait_until(lambda: mailer.health().ready)
+    new = add(Event(OrderCreated("new"), key="1"))
+    wait_until(lambda: new in emails)
+assert emails == [new]
+"""
+    run_after_page("guides/consumers.md", script, tmp_path)
+
+
+def test_the_effect_recipes_repeat_no_call_and_refund_a_refused_shipment(tmp_path: Path) -> None:
+    script = """
+from contextlib import suppress
+
+calls = []
+
+def respond(request):
+    if request.method == "POST":
+        calls.append(request.url.path)
+        if b"slow" in request.content:
+            raise httpx.ReadTimeout("The response was lost.")
+    return httpx.Response(402 if request.url.path == "/shipments" else 200, json={"id": "ch_42"})
+
+provider = httpx.Client(base_url=provider.base_url, transport=httpx.MockTransport(respond))
+for handler, payload in [(pay, {}), (refund_order, {"slow": True}), (send_invoice, {}), (send_gift, {})]:
+    event = Received(payload)
+    with suppress(httpx.ReadTimeout):
+        handler(event)
+    handler(event)
+assert calls == ["/charges", "/refunds", "/invoices", "/charges", "/shipments", "/refunds"]
+"""
+    run_after_page("guides/external-effects.md", script, tmp_path)
 
 
 def test_the_flask_guide_reserves_its_order_once(tmp_path: Path) -> None:
