@@ -301,6 +301,20 @@ def test_a_task_whose_queue_was_deleted_is_not_confirmed_until_the_queue_is_decl
         assert connection.SimpleQueue("routed").get(timeout=10).headers["id"] == task.event_id
 
 
+def test_only_a_task_that_its_exchange_delays_may_reach_no_queue(engine, rabbitmq_url):
+    """The test server has no delayed message plugin. An exchange without bindings gives the same replies."""
+    with application(engine, rabbitmq_url) as app, closing(CeleryPublisher(app)) as publisher:
+
+        def publish(headers):
+            call = app.tasks["double"].s(1).set(exchange="amq.topic", routing_key="later", headers=headers)
+            (outcome,) = publisher.publish([message_of(*capture_events(call)[1][0])])
+            return outcome
+
+        assert publish({}).cause == "unroutable"
+        assert publish({"x-delay": 0}).cause == "unroutable"
+        assert publish({"x-delay": 5000}) == Confirmed()
+
+
 def test_the_publisher_reports_a_rejected_password_as_access_denied(engine, rabbitmq_url):
     url = make_url(rabbitmq_url).set(username="nobody", password="wrong").render_as_string(hide_password=False)
     with application(engine, url) as app, closing(CeleryPublisher(app)) as publisher:

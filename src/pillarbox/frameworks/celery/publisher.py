@@ -187,6 +187,9 @@ class CeleryPublisher(Publisher):
 
     It declares queues as Celery does. Each relay needs its own instance, and only the relay calls its methods.
 
+    On RabbitMQ, a task that reaches no queue is retried. The publisher cannot check this for a broadcast, or for a task
+    with the ``x-delay`` header of the delayed message plugin. Prefer ``countdown``, which waits in the outbox.
+
     Args:
         app: The Celery application.
         events: The URL of a second broker, for events that are not tasks. By default, such events are rejected.
@@ -387,6 +390,12 @@ class _TaskPublisher(Publisher):
             except KeyError as error:
                 return Rejected(f"task_queues has no queue {error}", scope="route")
 
+        # RabbitMQ also confirms a message that reaches no queue, and Kombu declares a queue only once per connection.
+        # Two kinds of task cannot be mandatory. A broadcast declares no queue, and may have no receiver. RabbitMQ's
+        # delayed message plugin returns each mandatory message that it delays, and still delivers it later.
+        is_delayed_by_exchange = bool(message.destination and properties.headers.get("x-delay"))
+        must_reach_queue = bool(declare) and not is_delayed_by_exchange
+
         self.open()
         connection_errors = (OSError, *self._connection.connection_errors)
         try:
@@ -395,9 +404,7 @@ class _TaskPublisher(Publisher):
                 exchange=message.destination,
                 routing_key=message.routing_key,
                 declare=declare,
-                # RabbitMQ also confirms a message that reaches no queue, and Kombu declares a queue only once per
-                # connection. A broadcast declares no queue, and may have no receiver.
-                mandatory=bool(declare),
+                mandatory=must_reach_queue,
                 content_type=message.content_type,
                 content_encoding=properties.content_encoding,
                 headers=properties.headers,
