@@ -20,7 +20,7 @@ from tests.support.servers.sqs_server import Queues, aws_client, behind_proxy
 class Sqs:
     """Implements both `PublisherUnderTest` and `BrokerUnderTest`."""
 
-    capabilities = ConsumerCapabilities("sqs", broadcast=False, several_consumers=False)
+    capabilities = ConsumerCapabilities("sqs", broadcast=False)
     too_large = 1024 * 1024 + 1
 
     def __init__(self, url: str, *, fifo: bool = True) -> None:

@@ -198,7 +198,10 @@ class PublisherConformance(PublisherOrderConformance, PublisherOutageConformance
         assert isinstance(outcomes[1], Rejected)
         # On RabbitMQ, "" is the default exchange, which routes to the queue that the routing key names. That queue
         # could be created later, so the rejection applies to the route and is not permanent.
-        assert outcomes[1].scope == "route" or (outcomes[1].scope, outcomes[1].certain) == ("event", True)
+        assert outcomes[1].scope == "route" or (outcomes[1].scope, outcomes[1].certain) == ("event", True), (
+            f"The outcome for an empty destination name is {outcomes[1]!r}. Nobody can create that destination,"
+            ' so return Rejected(reason, scope="event", certain=True).'
+        )
 
     # Opening and closing
 
