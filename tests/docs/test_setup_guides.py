@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.databases.revisions import CURRENT
+from tests.support.docs.bridge import write_guide
 from tests.support.docs.code_blocks import blocks
 from tests.support.docs.guides import GUIDES, run_python, write_files
 from tests.support.extra_packages import install_packages
@@ -178,7 +179,7 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 install(engine := sqlite_engine("sqlite:///shop.db"))
 old_outbox.create(engine)
 with engine.begin() as connection:
-    connection.execute(old_outbox.insert().values(type="order.created", topic="orders", payload='{"total": 1.10}'))
+    connection.execute(old_outbox.insert().values(event_type="paid", status="PENDING", payload='{"total": 1.10}'))
     move_events(connection)
 relay_for(engine, publisher := MemoryPublisher()).run(until_empty=True)
 print([(message.payload, message.content_type) for message in publisher.arrived])
@@ -186,7 +187,5 @@ print([(message.payload, message.content_type) for message in publisher.arrived]
 
 
 def test_the_bridge_publishes_a_text_payload_unchanged(tmp_path: Path) -> None:
-    write_files("migrate-from-own-outbox", tmp_path)
-    bridge, arguments = tmp_path / "bridge.py", 'row.payload.encode(), content_type="application/json",'
-    bridge.write_text(bridge.read_text().replace("row.payload,", arguments))
+    write_guide(tmp_path, {"Event(envelope,": 'Event(payload.encode(), content_type="application/json",'})
     assert """[(b'{"total": 1.10}', 'application/json')]""" in run_python(tmp_path, "-c", TEXT_PAYLOAD)

@@ -1,22 +1,18 @@
 """The migration from a hand-written outbox, with its own polling job and its own consumers."""
 
 import json
-import runpy
-import sys
 from contextlib import closing
 from pathlib import Path
 from typing import Any
-from uuid import uuid4
 
-import pytest
 from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition
 from sqlalchemy import Table
 from sqlalchemy.orm import Session
 
 from pillarbox import Inbox
 from services.access import bootstrap_of
+from tests.support.docs.bridge import create_old_row, load_file, write_guide
 from tests.support.docs.broker_tools import PARTITIONS, copy_offsets
-from tests.support.docs.guides import write_files
 from tests.support.docs.procedures import Page
 from tests.support.docs.workload import Service, Workload, runs_on
 
@@ -33,18 +29,17 @@ class OldSystem:
     def add_round(self) -> None:
         with self._engine.begin() as connection:
             for event in self._workload.create_round():
-                row = {"type": event.type, "key": event.key, "topic": self._workload.topic, "payload": event.payload}
-                connection.execute(self._table.insert().values(event_id=uuid4(), **row))
+                connection.execute(self._table.insert(), create_old_row(event.type, event.key, event.payload))
 
     def publish(self, *, mark_as_sent: bool) -> None:
         producer = Producer(self._kafka | {"partitioner": "murmur2_random", "enable.idempotence": True})
         with self._engine.begin() as connection:
-            for row in connection.execute(self._table.select().filter_by(sent=False).order_by("id")):
-                headers = {"id": str(row.event_id), "eventType": row.type}
-                producer.produce(row.topic, json.dumps(row.payload), row.key, headers=headers)
+            for row in connection.execute(self._table.select().filter_by(status="PENDING").order_by("id")):
+                headers = {"id": row.event_id, "eventType": row.event_type}
+                producer.produce(self._workload.topic, json.dumps(row.payload), row.aggregate_id, headers=headers)
             assert producer.flush(60) == 0
             if mark_as_sent:
-                connection.execute(self._table.update().values(sent=True))
+                connection.execute(self._table.update().values(status="SENT"))
 
     def consume(self, service: Service) -> None:
         """Read the topic to its end. Closing the client commits the offsets."""
@@ -63,13 +58,11 @@ class OldSystem:
 
 
 @runs_on("kafka", in_ci="kafka")
-def test_a_migration_from_a_hand_written_outbox_repeats_no_event(
-    workload: Workload, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    write_files("migrate-from-own-outbox", tmp_path)
-    monkeypatch.syspath_prepend(tmp_path)
-    bridge = runpy.run_path(str(tmp_path / "bridge.py"))
-    old = OldSystem(workload, sys.modules.pop("legacy").old_outbox)
+def test_a_migration_from_a_hand_written_outbox_repeats_no_event(workload: Workload, tmp_path: Path) -> None:
+    """The old job sends no envelope, and the new consumers have other names than the old ones."""
+    write_guide(tmp_path, {'"orders"': repr(workload.topic), "Event(envelope,": "Event(payload,"})
+    bridge = load_file(tmp_path / "bridge.py")
+    old = OldSystem(workload, bridge["old_outbox"])
     workload.schedule_event()
     old.add_round()
     old.publish(mark_as_sent=True)
@@ -90,7 +83,7 @@ def test_a_migration_from_a_hand_written_outbox_repeats_no_event(
     page.says("until it has finished all of the old job's messages")
     for service in workload.services:
         old.consume(service)
-    page.says("Copy its processed IDs with [`Inbox.once_each`]")
+    page.says("Copy its processed IDs")
     for service in workload.services:
         with workload.inbox.engine.begin() as connection:
             Inbox(service.name).once_each(connection, old.processed[service.role])

@@ -8,14 +8,13 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from uuid import uuid4
 
 import pytest
 from sqlalchemy import Column, Integer, MetaData, NullPool, Table, create_engine, inspect, make_url, select, text
 from sqlalchemy.orm import sessionmaker
 
-from pillarbox import Event, install, tables
-from tests.support.docs.guides import write_files
+from pillarbox import install, tables
+from tests.support.docs.bridge import create_old_row, load_file, write_guide
 
 KEYS, WRITERS, EVENTS_PER_WRITER = 3, 4, 50
 orders = Table(
@@ -23,11 +22,11 @@ orders = Table(
 )
 
 
-def check_bridge(url: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    write_files("migrate-from-own-outbox", folder)
-    monkeypatch.syspath_prepend(folder)
-    bridge = runpy.run_path(str(folder / "bridge.py"))
-    old_outbox = sys.modules.pop("legacy").old_outbox
+def check_bridge(url: str, folder: Path) -> None:
+    write_guide(folder)
+    bridge = load_file(folder / "bridge.py")
+    record_change = load_file(folder / "shop.py")["record_change"]
+    old_outbox = bridge["old_outbox"]
     engine = create_engine(url, isolation_level="READ COMMITTED")
     sessions = sessionmaker(engine)
 
@@ -38,10 +37,9 @@ def check_bridge(url: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> Non
                 session.execute(orders.update().where(orders.c.id == order_id).values(version=orders.c.version + 1))
                 payload = {"version": session.scalar(select(orders.c.version).where(orders.c.id == order_id))}
                 if seed % 2:
-                    bridge["add_event"](session, Event(payload, type="changed", key=str(order_id)), "orders")
+                    record_change(session, order_id, payload)
                 else:
-                    row = {"type": "changed", "key": str(order_id), "topic": "orders", "payload": payload}
-                    session.execute(old_outbox.insert().values(event_id=uuid4(), **row))
+                    session.execute(old_outbox.insert(), create_old_row("order.changed", str(order_id), payload))
 
     def move() -> int:
         with sessions.begin() as session:
@@ -69,20 +67,20 @@ def check_bridge(url: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 
     assert len(rows) == WRITERS * EVENTS_PER_WRITER
     for key in range(KEYS):
-        versions = [json.loads(bytes(payload))["version"] for event_key, payload in rows if event_key == str(key)]
+        versions = [json.loads(bytes(body))["payload"]["version"] for event_key, body in rows if event_key == str(key)]
         assert versions == list(range(1, len(versions) + 1))
 
 
-def test_on_postgresql(postgres_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    check_bridge(postgres_url, tmp_path, monkeypatch)
+def test_on_postgresql(postgres_url: str, tmp_path: Path) -> None:
+    check_bridge(postgres_url, tmp_path)
 
 
-def test_on_mysql(mysql_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    check_bridge(mysql_url, tmp_path, monkeypatch)
+def test_on_mysql(mysql_url: str, tmp_path: Path) -> None:
+    check_bridge(mysql_url, tmp_path)
 
 
 def test_create_all_makes_both_outboxes_in_a_new_test_database(postgres_url: str, tmp_path: Path) -> None:
-    write_files("migrate-from-own-outbox", tmp_path)
+    write_guide(tmp_path)
     metadata = runpy.run_path(str(tmp_path / "legacy.py"))["old_outbox"].metadata
     tables(metadata)
     engine = create_engine(postgres_url, poolclass=NullPool)
@@ -105,8 +103,8 @@ from django.db import models
 
 class OldOutbox(models.Model):
     event_id, payload = models.UUIDField(default=uuid4), models.JSONField(default=dict)
-    type, key, topic = models.TextField(), models.TextField(), models.TextField()
-    sent = models.BooleanField(default=False)
+    event_type, aggregate_id = models.TextField(), models.TextField()
+    status = models.TextField(default="PENDING")
 
     class Meta:
         db_table = "outbox_event"
@@ -118,11 +116,11 @@ from shop.models import OldOutbox
 
 class Bridge(TestCase):
     def test_both_outboxes_exist(self):
-        OldOutbox.objects.create(type="order.created", key="7", topic="orders")
+        OldOutbox.objects.create(event_type="order.created", aggregate_id="7")
         assert (move_events(), move_events()) == (1, 0)
 """,
 }
-OLD_WRITE = "from shop.models import OldOutbox; OldOutbox.objects.create(type={!r}, key='7', topic='orders')"
+OLD_WRITE = "from shop.models import OldOutbox; OldOutbox.objects.create(event_type={!r}, aggregate_id='7')"
 NEW_WRITE = """
 from django.db import transaction
 from django_bridge import add_event
@@ -135,7 +133,7 @@ with transaction.atomic():
 
 @pytest.mark.long
 def test_a_django_project_keeps_its_table_during_the_rollout_and_in_tests(postgres_url: str, tmp_path: Path) -> None:
-    write_files("migrate-from-own-outbox", tmp_path)
+    write_guide(tmp_path)
     (tmp_path / "shop").mkdir()
     for name, code in DJANGO_FILES.items():
         (tmp_path / name).write_text(code)
