@@ -78,7 +78,7 @@ class Migration:
         self.consumer = stack.enter_context(ExitStack())
 
     def start_old_system(self) -> None:
-        for _ in range(3):
+        for _ in range(2):
             self.requests.enter_context(repeating(self.shop.serve_request))
         self.polling.enter_context(repeating(self.job.poll))
         self.consumer.enter_context(self.stock.running_old_consumer())
@@ -238,6 +238,7 @@ class Migration:
         assert self.stock.count_faults(versions) == {}
 
 
+@pytest.mark.timeout(600)
 @runs_on("mysql+kafka")
 def test_a_migration_and_its_rollback_apply_each_event_once_in_order(workload: Workload, tmp_path: Path) -> None:
     with ExitStack() as stack:

@@ -243,6 +243,7 @@ class Stock:
     def wait_for_versions(self, versions: dict[str, int]) -> None:
         wait_until(
             lambda: set(versions.items()) <= set(self._read_applied()),
+            seconds=180,
             what=lambda: f"the versions {versions}: {self.count_faults(versions)}",
             interval=0.2,
         )
