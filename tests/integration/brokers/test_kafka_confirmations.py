@@ -114,6 +114,27 @@ def test_nothing_is_confirmed_while_the_server_returns_no_offsets(
         assert_nothing_is_lost(kafka, publisher, [first, *sent], [Confirmed(0, 0), *outcomes])
 
 
+@pytest.mark.long
+def test_a_timeout_is_not_explained_with_the_rejection_of_another_message(
+    kafka: Kafka, proxy: ProduceProxy, open_kafka: OpenKafka
+) -> None:
+    topic = Topic(kafka.make_topic(1, max_message_bytes="400000"))
+    oversized = message(topic, key="large", payload=bytes(500_000))
+
+    def drop_small_requests(request: bytes, forward: Forward) -> bytes:
+        if len(request) < len(oversized.payload):
+            raise ConnectionResetError
+        return forward()
+
+    proxy.on_produce = drop_small_requests
+    with closing(open_kafka(proxy.url, timeout=10)) as publisher:
+        rejected, timed_out = publisher.publish([oversized, message(topic, key="small")])
+
+    assert isinstance(rejected, Rejected)
+    assert isinstance(timed_out, Unknown)
+    assert "gap-less" not in timed_out.reason
+
+
 def assert_nothing_is_lost(
     kafka: Kafka, publisher: Publisher, sent: Sequence[Message], outcomes: Sequence[Outcome]
 ) -> None:
