@@ -93,13 +93,13 @@ def test_a_restored_application_applies_the_events_of_its_backup_and_lists_the_g
     workload.outbox.restore(backup)
     workload.added = added_before_backup
     page.run("init")
+    page.says("if the database broker was restored together with the inbox")
     is_broker_restored = workload.broker == "database"
     for service in () if is_broker_restored else workload.services:
         recover_inbox(workload, service, has_waiting_messages=False)
     page.says("Start the relays and the consumers")
     workload.work()
     assert page.run("reconcile", "--json", code=1).json["found"].get("ghost") == (None if is_broker_restored else 6)
-    page.says("if the database broker was restored together with the inbox")
 
     workload.finish()
     workload.assert_applied_once_in_order()
