@@ -91,6 +91,11 @@ def test_a_tenants_pages_never_offer_another_tenants_dead_letter(
         assert "no stock at globex" not in page.assert_text("no stock at acme").text
 
 
+def test_a_command_that_a_tenants_page_suggests_selects_that_tenant(tenants: Deployment) -> None:
+    with tenants.open_dashboard("/acme/") as page:
+        page.assert_text("pillarbox failures replay --outbox acme --consumer stock")
+
+
 def test_two_unnamed_inboxes_with_one_masked_url_are_refused(tenants: Deployment, inline: Inline) -> None:
     acme, globex = (half.shop.database for half in tenants.halves)
 

@@ -15,6 +15,7 @@ from pillarbox.ops.dashboard.site import Site
 from pillarbox.ops.status.monitor import Status
 from pillarbox.ops.status.outboxes import OutboxHealth, remove_duplicates, sort_worst_first
 from pillarbox.support.config import Config
+from pillarbox.support.text.wording import selecting_outbox
 
 
 class OutboxList:
@@ -36,7 +37,8 @@ class OutboxList:
     def handle(self, request: Request) -> Response:
         name, _, screen = request.path.partition("/")
         if name in self.sites:
-            return self.sites[name].handle(replace(request, path=screen))
+            with selecting_outbox(name):
+                return self.sites[name].handle(replace(request, path=screen))
         if request.user is None or request.path in static_files():
             return self._root.handle(request)
 

@@ -38,6 +38,16 @@ def running_as(program: str) -> Iterator[None]:
         PROGRAM.reset(token)
 
 
+@contextmanager
+def selecting_outbox(name: str) -> Iterator[None]:
+    """Add `--outbox NAME` to `OPTIONS` within the block, so that a suggested command changes no other outbox."""
+    token = OPTIONS.set((*OPTIONS.get(), ("--outbox", name)))
+    try:
+        yield
+    finally:
+        OPTIONS.reset(token)
+
+
 def adapt_commands(text: str) -> str:
     """Add `PROGRAM` and `OPTIONS` to the commands in a hint, so that they work when pasted.
 
