@@ -3,13 +3,16 @@
 import re
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
+from urllib.parse import urlsplit
 
 import pytest
 from sqlalchemy import Engine, NullPool, create_engine, insert, select, update
 
-from pillarbox import Event, Outbox, install, relay_for
+from pillarbox import Consumer, Event, Outbox, install, relay_for
+from pillarbox.brokers.rabbitmq.subscriptions import read_subscriptions
 from pillarbox.core.inbox import heartbeats
 from pillarbox.db.schema import inbox_consumer, inbox_event
+from services.waiting import wait_until
 from tests.support.brokers.any_broker import open_broker
 from tests.support.cli.processes import Finished, Inline
 
@@ -130,3 +133,58 @@ def test_outboxes_with_different_kinds_of_broker_need_no_force(
 
     assert inline.run("prune", "--part", "inbox").code == 0
     assert not read_records(engine)
+
+
+@pytest.mark.parametrize("redis_with_entry", [40], indirect=True)
+@pytest.mark.parametrize(("shop_database", "code"), [("same", 3), ("unavailable", 3), ("tenant", 0)])
+def test_another_outboxs_broker_is_skipped_only_if_its_inbox_certainly_differs(
+    inline: Inline, engine: Engine, postgres_url: str, redis_with_entry: str, shop_database: str, code: int
+) -> None:
+    with engine.begin() as connection:
+        connection.exec_driver_sql("CREATE SCHEMA shop")
+    install(engine, ["inbox"], schema="shop")
+    urls = {
+        "same": engine.url.update_query_dict({"application_name": "shop"}),
+        "unavailable": engine.url.set(port=1),
+        "tenant": engine.url.update_query_dict({"options": "-csearch_path=shop"}),
+    }
+    shop_url = urls[shop_database].render_as_string(hide_password=False)
+    empty_redis = urlsplit(redis_with_entry)._replace(path="/9").geturl()
+    (inline.folder / "pillarbox.toml").write_text(
+        f'[outboxes.mail]\ndatabase = "{postgres_url}"\nbroker = "{empty_redis}"\n'
+        f'[outboxes.shop]\ndatabase = "{shop_url}"\ntable_prefix = "shop_"\nbroker = "{redis_with_entry}"\n'
+    )
+
+    result = inline.run("prune", "--part", "inbox", "--outbox", "mail")
+
+    assert (result.code, read_records(engine)) == (code, {"40d", "100d"} if code else set()), result
+
+
+def test_a_paused_consumers_queue_does_not_count_as_empty_without_the_management_api(
+    request: pytest.FixtureRequest, inline: Inline, engine: Engine, postgres_url: str, rabbitmq_url: str
+) -> None:
+    url = rabbitmq_url.partition("?")[0] + "?management=http://127.0.0.1:1"
+
+    def is_fetched() -> bool:
+        (subscription,) = read_subscriptions(url, (), [("stock", queue)], timeout=10).subscriptions
+        return bool(subscription.members) and not subscription.waiting
+
+    def is_connected() -> bool:
+        with engine.connect() as connection:
+            return any(not beat.report.problem for beat in heartbeats.read(connection))
+
+    with open_broker(request, "rabbitmq") as rabbitmq:
+        queue = rabbitmq.new_source()
+        consumer = Consumer("stock", database=engine, broker=url, sources=[queue])
+        consumer.on("order.placed")(lambda event: None)
+        with consumer.start():
+            wait_until(is_connected)
+            while_idle = prune(inline, engine, "--broker", url, "--keep", "50d")
+            assert (while_idle.code, read_records(engine)) == (0, {"40d"}), while_idle
+
+            assert inline.run("pause", "stock", "--reason", "test", "--database", postgres_url).code == 0
+            rabbitmq.send_raw(queue, b"{}")
+            wait_until(is_fetched)
+            while_paused = prune(inline, engine, "--broker", url)
+
+    assert (while_paused.code, read_records(engine)) == (4, {"40d"})

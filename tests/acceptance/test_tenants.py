@@ -5,6 +5,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from sqlalchemy import NullPool, create_engine
 
 from pillarbox import Pillarbox
 from pillarbox.cli import main
@@ -114,6 +115,15 @@ def test_status_counts_two_inboxes_of_a_consumer_but_not_one_inbox_twice(tenants
 
     assert count_dead_letters(globex) == 2
     assert count_dead_letters(acme.removesuffix(",public")) == 1
+
+
+def test_status_counts_the_dead_letters_of_a_cloned_tenant(tenants: Deployment, inline: Inline) -> None:
+    acme, globex = (half.shop.database for half in tenants.halves)
+    for url in (acme, globex):
+        with create_engine(url, poolclass=NullPool).begin() as connection:
+            connection.exec_driver_sql("UPDATE pillarbox_inbox_parked SET parked_at = '2026-01-01'")
+
+    assert inline.run("status", "--json", "--database", acme, "--inbox", globex).json["dead_letters"] == 2
 
 
 def test_an_applications_consumer_does_not_hide_the_other_tenant(

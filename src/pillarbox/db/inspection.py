@@ -68,6 +68,22 @@ def is_outbox_only(connection: Connection) -> bool:
     return not has_inbox and has_table(connection, outbox_meta.name)
 
 
+def read_inbox_catalog_id(connection: Connection) -> tuple[object, ...]:
+    """Return values that are equal for all connections to one inbox, whatever their user or host name.
+
+    Different values prove that two inboxes differ. Equal values prove nothing, because two servers can have them.
+    """
+    dialect = dialect_of(connection)
+    if dialect is POSTGRES:
+        sql = "SELECT current_database(), CAST(to_regclass('pillarbox_inbox_event') AS oid)"
+    elif dialect is MYSQL:
+        sql = "SELECT DATABASE()"
+    else:
+        sql = "SELECT file FROM pragma_database_list WHERE name = 'main'"
+
+    return tuple(connection.execute(text(sql)).one())
+
+
 def check_installation(connection: Connection) -> bool:
     """Call `check_schema` for the outbox, or for the inbox if there is no outbox. Return True if there is an outbox."""
     if is_inbox_only(connection):

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import product
 from typing import Final, NamedTuple
 
 from sqlalchemy import Engine
@@ -18,11 +19,14 @@ from sqlalchemy import Engine
 from pillarbox.db.connections.credentials import Database, read_fixed_arguments, url_of
 from pillarbox.db.connections.engines import Timeouts, create_own_engine, with_sync_driver
 from pillarbox.db.connections.sharing import Registry, database_key
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.errors import mask_database_url, require_sqlite_file
-from pillarbox.errors import ConfigError, SetupError, TablesMissingError
+from pillarbox.db.inspection import read_inbox_catalog_id
+from pillarbox.errors import ConfigError, PillarboxError, SetupError, TablesMissingError
 from pillarbox.support.config import Config
+from pillarbox.support.process.concurrency import map_concurrently
 from pillarbox.support.text.logs import get_logger
-from pillarbox.wiring.databases import resolve_database
+from pillarbox.wiring.databases import open_engine, resolve_database
 
 _log = get_logger("pillarbox.ops")
 
@@ -135,6 +139,43 @@ def _find_or_add_group(groups: list[_Group], address: _Address, config: Config) 
 
     groups.append(_Group(address, config))
     return groups[-1]
+
+
+def find_possible_outboxes(inboxes: Sequence[InboxDatabase]) -> dict[str, list[Config]]:
+    """Return the outboxes that may share each inbox, by the inbox's name. With several inboxes, this connects to each.
+
+    One inbox can be listed twice, such as with two users. Pruning must then check the outboxes of both entries, so an
+    outbox is left out only if its server proves that it has another inbox. If that server is unavailable, the
+    database names in the URLs decide, so that an unrelated outage does not stop the pruning.
+    """
+    configs = {inbox.name: inbox.config for inbox in inboxes}
+    catalog_ids = map_concurrently(_read_catalog_id, configs) if len(inboxes) > 1 else {}
+    known = {name: value for name, value in catalog_ids.items() if not isinstance(value, PillarboxError)}
+
+    outboxes: dict[str, list[Config]] = {inbox.name: [] for inbox in inboxes}
+    for inbox, other in product(inboxes, repeat=2):
+        if inbox.name in known and other.name in known:
+            may_be_same = known[inbox.name] == known[other.name]
+        else:
+            may_be_same = _find_database_name(inbox.config) == _find_database_name(other.config)
+
+        if may_be_same:
+            outboxes[inbox.name] += other.outboxes.values()
+
+    return outboxes
+
+
+def _find_database_name(config: Config) -> str | None:
+    try:
+        return with_sync_driver(url_of(resolve_database(config))).database
+    except SetupError:  # Opening this inbox raises the error again.
+        return None
+
+
+def _read_catalog_id(config: Config) -> tuple[object, ...]:
+    require_sqlite_file(url_of(resolve_database(config)))
+    with open_engine(config, pool_size=1) as engine:
+        return Transactions(engine).read(read_inbox_catalog_id)
 
 
 class _SharedEngine:

@@ -39,6 +39,7 @@ class Receiver:
         instance: Its name in its heartbeat.
         silent_seconds: The age of that heartbeat.
         received_ages: For each source, the age of the oldest message that it has not acknowledged yet, if known.
+        is_idle: Whether it is ready for messages and has none, or None if it is not running.
     """
 
     consumer: str
@@ -47,6 +48,7 @@ class Receiver:
     instance: str = ""
     silent_seconds: float = 0.0
     received_ages: Mapping[str, float] = field(default_factory=dict)
+    is_idle: bool | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,9 +73,25 @@ class UncheckedBroker:
 def read_receivers(connection: Connection, consumer: str | None) -> list[Receiver]:
     """Return the processes of one consumer or all, including those that have stopped."""
     return [
-        Receiver(beat.consumer, beat.report.broker, beat.report.sources, beat.instance, silent_seconds=beat.age)
+        Receiver(
+            beat.consumer,
+            beat.report.broker,
+            beat.report.sources,
+            beat.instance,
+            silent_seconds=beat.age,
+            is_idle=_is_idle(beat),
+        )
         for beat in heartbeats.read(connection, consumer=consumer)
     ]
+
+
+def _is_idle(beat: heartbeats.Heartbeat) -> bool | None:
+    report = beat.report
+    if report.stopped or beat.age > 3 * heartbeats.INTERVAL_SECONDS:
+        return None
+
+    # A process that is paused or has a problem can have messages in its broker's client, which `buffered` omits.
+    return not (report.buffered or report.paused or report.problem)
 
 
 def find_safe_period(
@@ -196,6 +214,7 @@ def _require_known_queues(brokers: Sequence[ResolvedBroker], receivers: Sequence
     reports = [broker.load("subscriptions")((), queues, timeout=_TIMEOUT) for broker in brokers]
 
     for consumer, queue in queues:
+        is_age_known = (consumer, queue) in with_known_age
         found = []
         problem = ""
         for report in reports:
@@ -206,10 +225,21 @@ def _require_known_queues(brokers: Sequence[ResolvedBroker], receivers: Sequence
             if not matches and report.problem:  # Without a problem, the queue is just not in this broker.
                 problem = report.problem
 
-        has_unknown_messages = any(item.waiting for item in found) and (consumer, queue) not in with_known_age
+            # Without its management API, RabbitMQ does not count the messages that connected processes have fetched.
+            is_count_partial = bool(report.problem) and any(item.members for item in matches)
+            if is_count_partial and not is_age_known and not _are_all_idle(receivers, consumer):
+                problem = report.problem
+
+        has_unknown_messages = any(item.waiting for item in found) and not is_age_known
         if problem or not found or has_unknown_messages:
             raise BrokerUnavailableError(
                 f"The queue {queue!r} of {consumer!r} may have messages of an unknown age. {problem}".strip(),
                 fix="Let the consumer empty the queue, or run `pillarbox retire` if it no longer exists."
                 " To prune only another consumer's records, run `pillarbox prune --part inbox --consumer NAME`.",
             )
+
+
+def _are_all_idle(receivers: Sequence[Receiver], consumer: str) -> bool:
+    """Return True if the consumer has running processes, and none of them can have a message."""
+    running = [receiver for receiver in receivers if receiver.consumer == consumer and receiver.is_idle is not None]
+    return bool(running) and all(receiver.is_idle for receiver in running)

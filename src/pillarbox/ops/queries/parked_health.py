@@ -28,7 +28,7 @@ from pillarbox.core.inbox.parking import STATES
 from pillarbox.db import clock
 from pillarbox.db.clock import aware
 from pillarbox.db.dialects import POSTGRES, dialect_of, with_index
-from pillarbox.db.inspection import has_table
+from pillarbox.db.inspection import has_table, read_inbox_catalog_id
 from pillarbox.db.schema import inbox_hold, inbox_parked, inbox_repair
 from pillarbox.ops.queries.consumer_health import ParkedFacts, ParkedGroup, is_running
 from pillarbox.ops.queries.inbox import REPAIR_ORDER, read_latest_applied
@@ -95,10 +95,13 @@ def summarize(connection: Connection, database: str) -> list[ParkedFacts]:
     for consumer, group in read_groups(connection, now):
         groups[consumer].append(group)
 
+    catalog_id = read_inbox_catalog_id(connection) if groups else ()
     summaries = []
     for consumer in sorted(groups):
         first_parked_at = now - timedelta(seconds=max(group.age for group in groups[consumer]))
-        parked = ParkedFacts(consumer, database, sorted(groups[consumer]), first_parked_at=first_parked_at)
+        parked = ParkedFacts(
+            consumer, database, sorted(groups[consumer]), first_parked_at=first_parked_at, catalog_id=catalog_id
+        )
         if parked.count("RETRY", "DEAD"):
             parked = _add_failures(connection, parked, now)
         summaries.append(parked)
