@@ -234,6 +234,6 @@ def test_a_lost_lease_is_logged_with_both_fencing_tokens(outbox: SqlOutbox, capl
     outbox.relay("owner")
     with caplog.at_level(logging.WARNING, "pillarbox.db"):
         stale.settle(sent=[delivery])
-    (warning,) = [record.getMessage() for record in caplog.records if "lost" in record.getMessage()]
+    (warning,) = [record.getMessage() for record in caplog.records if "taken over" in record.getMessage()]
     assert "token 1" in warning
     assert "owner now has token 2" in warning
