@@ -11,6 +11,7 @@ from markupsafe import Markup, escape
 
 from pillarbox.ops.dashboard.redaction import make_printable
 from pillarbox.support.text.i18n import TranslatableText, load_catalog, translate
+from pillarbox.support.text.wording import adapt_commands
 
 _ACCEPTED_LANGUAGE: Final = re.compile(r"(?:^|,)\s*(en|zh)\b[\w-]*\s*(?:;\s*q=([01](?:\.[0-9]*)?))?", re.I)
 _PLACEHOLDER: Final = re.compile(r"\{(\w++)\}")
@@ -61,7 +62,7 @@ class Translator:
         """Translate text from Python code, such as an error. Only a `TranslatableText` is translated, not a `str`."""
         translatable = isinstance(text, TranslatableText)
         if isinstance(text, TranslatableText):
-            text = translate(text, self.translations)
+            text = adapt_commands(translate(text, self.translations))
         if len(text) > max_length:
             text = f"{text[:max_length]}…"
 

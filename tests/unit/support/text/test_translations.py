@@ -8,6 +8,7 @@ from babel.messages.catalog import Catalog, Message
 
 from pillarbox.ops.dashboard.translation import Translator
 from pillarbox.support.text.i18n import gettext, ngettext
+from pillarbox.support.text.wording import selecting_outbox
 from tests.catalogs import CATALOGS, CatalogFile
 
 each_catalog = pytest.mark.parametrize("file", CATALOGS, ids=lambda file: file.sources.name)
@@ -63,3 +64,12 @@ def test_braces_in_an_argument_are_not_placeholders() -> None:
     text = ngettext("{n} key: {key}", "{n} keys: {key}", 2, key="{n.__class__}")
 
     assert Translator("zh").translate(text) == "2 keys: {n.__class__}"
+
+
+def test_a_command_in_the_dashboards_advice_selects_the_pages_outbox() -> None:
+    advice = gettext("Run `pillarbox failures discard --key KEY`.")
+
+    with selecting_outbox("acme"):
+        html = Translator("en").translate(advice)
+
+    assert "<code>pillarbox failures discard --outbox acme --key KEY</code>" in html
