@@ -215,13 +215,13 @@ def _require_known_queues(brokers: Sequence[ResolvedBroker], receivers: Sequence
 
     for consumer, queue in queues:
         is_age_known = (consumer, queue) in with_known_age
-        found = []
+        subscriptions = []
         problem = ""
         for report in reports:
             matches = [
                 item for item in report.subscriptions if item.source == queue and item.consumer in (consumer, "")
             ]
-            found += matches
+            subscriptions += matches
             if not matches and report.problem:  # Without a problem, the queue is just not in this broker.
                 problem = report.problem
 
@@ -230,8 +230,8 @@ def _require_known_queues(brokers: Sequence[ResolvedBroker], receivers: Sequence
             if is_count_partial and not is_age_known and not _are_all_idle(receivers, consumer):
                 problem = report.problem
 
-        has_unknown_messages = any(item.waiting for item in found) and not is_age_known
-        if problem or not found or has_unknown_messages:
+        has_unknown_messages = any(item.waiting for item in subscriptions) and not is_age_known
+        if problem or not subscriptions or has_unknown_messages:
             raise BrokerUnavailableError(
                 f"The queue {queue!r} of {consumer!r} may have messages of an unknown age. {problem}".strip(),
                 fix="Let the consumer empty the queue, or run `pillarbox retire` if it no longer exists."
