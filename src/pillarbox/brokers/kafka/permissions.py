@@ -6,6 +6,7 @@ is denied closes its client, and this check keeps it from seeming ready with eac
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from concurrent.futures import wait
 from typing import Any, Final
@@ -14,6 +15,7 @@ from confluent_kafka import KafkaError, KafkaException, TopicCollection
 from confluent_kafka.admin import AclOperation  # type: ignore[attr-defined]
 
 from pillarbox.brokers.kafka.client import KafkaClients
+from pillarbox.brokers.kafka.group_descriptions import describe_groups
 from pillarbox.errors import AccessDeniedError
 
 DENIED: Final = frozenset({KafkaError.GROUP_AUTHORIZATION_FAILED, KafkaError.TOPIC_AUTHORIZATION_FAILED})
@@ -26,12 +28,15 @@ def require_read_access(clients: KafkaClients, group: str, topics: Sequence[str]
     Other errors, such as a missing topic or an outage, are left to the requests that follow.
     """
     admin = clients.admin()
+    deadline = time.monotonic() + timeout
     options: dict[str, Any] = {"include_authorized_operations": True, "request_timeout": timeout}
     by_topic = admin.describe_topics(TopicCollection(sorted(set(topics))), **options)
     requests = {f"the topic {name!r}": request for name, request in by_topic.items()}
-    requests[f"the group {group!r}"] = admin.describe_consumer_groups([group], **options)[group]
 
-    finished = wait(requests.values(), timeout).done
+    by_group = describe_groups(admin, [group], timeout, with_permissions=True)
+    requests |= {f"the group {name!r}": request for name, request in by_group.items()}
+
+    finished = wait(requests.values(), max(0.0, deadline - time.monotonic())).done
     for resource, request in requests.items():
         if request not in finished:
             continue

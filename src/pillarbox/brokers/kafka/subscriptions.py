@@ -14,6 +14,7 @@ from confluent_kafka import ConsumerGroupState, KafkaError, KafkaException, Topi
 from confluent_kafka.admin import AclOperation, OffsetSpec  # type: ignore[attr-defined]
 
 from pillarbox.brokers.kafka.client import FetchSettings, create_consumer, explain_creation_errors, parse_consumer_url
+from pillarbox.brokers.kafka.group_descriptions import describe_groups
 from pillarbox.brokers.kafka.offsets import is_pillarbox_commit
 from pillarbox.brokers.kafka.reader import KafkaReader
 from pillarbox.brokers.kafka.stopped_groups import GroupMemory
@@ -232,9 +233,13 @@ class _GroupReader(KafkaReader):
 
     def _describe_groups(self, names: list[str], memory: GroupMemory) -> dict[str, Any]:
         """Return the descriptions of the groups that may read our topics."""
-        futures = self._clients.admin().describe_consumer_groups(names, request_timeout=self._remaining)
+        futures = describe_groups(self._clients.admin(), names, self._remaining)
         descriptions = {}
         for name in names:
+            if name not in futures:
+                self._record_failure(name, "its coordinator did not respond in time", memory)
+                continue
+
             try:
                 description = futures[name].result()
             except KafkaException as error:
