@@ -14,8 +14,11 @@ from services.layout import Layout
 def kafka_connect(kafka_url: str) -> Iterator[str]:
     """Yield the URL of a running worker. If there is none, start one and stop it afterwards."""
     worker = Connect(Layout.of_checkout(), kafka_url)
-    if VARIABLE in read_settings() or worker.running():
-        yield read_settings().get(VARIABLE, worker.url)
+
+    # The env file can still name this checkout's stopped worker, if another server was started while it ran.
+    url = read_settings().get(VARIABLE, worker.url)
+    if url != worker.url or worker.running():
+        yield url
         return
 
     try:
