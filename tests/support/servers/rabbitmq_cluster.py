@@ -19,8 +19,8 @@ from services.layout import PORTS_IN_A_BLOCK, Layout
 from services.process import Process
 from services.rabbitmq import AMQP, EPMD, MANAGEMENT, SERVER, RabbitMQ, RabbitMQ4
 
-CLUSTERED = """\
-cluster_partition_handling = pause_minority
+PARTITION_HANDLING = "cluster_partition_handling = pause_minority\n"
+PEER_DISCOVERY = """\
 cluster_formation.peer_discovery_backend = classic_config
 cluster_formation.classic_config.nodes.1 = pillarbox1@localhost
 cluster_formation.classic_config.nodes.2 = pillarbox2@localhost
@@ -58,8 +58,11 @@ class Node(RabbitMQ):
 
     def _environment(self, owner: str | None) -> dict[str, str]:
         environment: Mapping[str, str] = super()._environment(owner)
+
+        # The first node starts alone. RabbitMQ 4 would spend almost two minutes looking for the others.
+        peer_discovery = PEER_DISCOVERY if self.number > 1 else ""
         with Path(environment["RABBITMQ_CONFIG_FILE"]).open("a") as file:
-            file.write(CLUSTERED + self.extra_configuration)
+            file.write(PARTITION_HANDLING + peer_discovery + self.extra_configuration)
         return {
             **environment,
             "HOME": str(self.layout.path("data", "home", owner=owner)),
