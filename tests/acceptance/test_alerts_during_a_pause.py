@@ -35,6 +35,7 @@ def scrape(**url_by_job: str) -> str:
 
 
 @on_both_databases
+@pytest.mark.long
 def test_a_pause_neither_pages_nor_autoscales(
     request: pytest.FixtureRequest, inline: Inline, database_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -186,6 +186,7 @@ def test_a_starting_process_waits_until_it_has_read_the_pause_itself(
 
 
 @pytest.mark.services
+@pytest.mark.long
 def test_an_asyncpg_consumer_with_an_ssl_context_is_refused_and_can_be_paused_after_the_remedy(
     request: pytest.FixtureRequest, inline: Inline, certificates: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

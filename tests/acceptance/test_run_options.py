@@ -169,6 +169,7 @@ SECOND_SIGNAL = f"press_ctrl_c(); time.sleep(1.1); press_ctrl_c()\n    {HANG}"
         pytest.param(f"press_ctrl_c()\n    {HANG}", 0.1, 1, 0, id="timeout", marks=pytest.mark.long),
     ],
 )
+@pytest.mark.matrix("once")
 def test_ctrl_c_has_the_same_effect_everywhere(
     cli: Cli, shop: Shop, program: str, handler: str, timeout: float, code: int, handled: int
 ) -> None:

@@ -211,6 +211,7 @@ def test_the_dashboard_reads_the_other_services_inbox(services: Services, monkey
 
 
 @on_servers
+@pytest.mark.long
 def test_reconcile_says_first_that_ghosts_may_be_another_services_events(services: Services, inline: Inline) -> None:
     alone = " ".join(
         inline.run("reconcile", "--database", services.orders.database, env=services.orders.env).out.split()

@@ -35,6 +35,7 @@ def test_a_type_checker_reports_exactly_the_planted_mistakes(command: list[str])
 
 
 @pytest.mark.integration
+@pytest.mark.long
 def test_the_readme_example_passes_strict_pyright(tmp_path: Path) -> None:
     example = dict(blocks(ROOT / "README.md"))["file: shop.py"]
     (tmp_path / "shop.py").write_text(f"# pyright: strict\n{example}")

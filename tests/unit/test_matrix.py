@@ -26,6 +26,10 @@ def test_databases_take_turns_when_each_case_runs_once() -> None:
     assert selected("each_case", DATABASES) == {("a", "postgres-psycopg"), ("b", "mysql-pymysql")}
 
 
+def test_each_case_on_sqlite_leaves_out_the_servers() -> None:
+    assert selected("each_case_on_sqlite", DATABASES) == {("a", "sqlite"), ("b", "sqlite")}
+
+
 def test_cases_take_turns_on_both_dialects_and_a_single_case_runs_on_both() -> None:
     assert selected("each_case_on_mysql_and_postgres", DATABASES) == {("a", "postgres-psycopg"), ("b", "mysql-pymysql")}
     assert select(DATABASES, "each_case_on_mysql_and_postgres", Counter()) == {"postgres-psycopg", "mysql-pymysql"}

@@ -149,7 +149,7 @@ def describe_excess(meter: Meter) -> list[str]:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+@pytest.mark.matrix("each_case_on_sqlite")
 @pytest.mark.parametrize("statistics", ["current", pytest.param("outdated", marks=pytest.mark.long)])
 def test_every_statement_reads_a_bounded_number_of_rows(
     engine: Engine, statistics: str, redis_url: str, inline: Inline, monkeypatch: pytest.MonkeyPatch

@@ -113,7 +113,7 @@ def manage(folder: Path, *arguments: str) -> str:
 
 
 @pytest.mark.parametrize("database_name", ["sqlite", "postgres", "mysql"], indirect=True)
-@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+@pytest.mark.matrix("once")
 def test_effects_of_a_test_stay_in_the_test_database_which_can_be_dropped(database_url: str, tmp_path: Path) -> None:
     create_project(tmp_path, database_url)
     (tmp_path / "billing.py").write_text(BILLING)

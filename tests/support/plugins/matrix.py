@@ -71,6 +71,8 @@ STRATEGIES: dict[str, Callable[[Combination], set[str]]] = {
     ),
     # For tests that start processes. The databases take turns.
     "each_case": lambda run: {run.case},
+    # For tests with large tables, which take minutes on a server.
+    "each_case_on_sqlite": lambda run: {run.case} if run.database == "sqlite" else set(),
     "once": lambda run: {"any"},
 }
 """Each function returns what one combination covers. Combinations are selected until everything is covered."""

@@ -55,9 +55,11 @@ GUIDES = [
 MANY_PROCESSES = [
     "acceptance/test_dead_letter_hints.py",
     "acceptance/test_incidents.py",
+    "acceptance/test_kafka_file_limit.py",
+    "acceptance/test_kafka_oauth.py",
     "acceptance/test_process_state.py",
 ]
-"""These need seconds for each test, mostly to start Python."""
+"""These need seconds for each test, mostly to start Python or a server."""
 LONG_PATHS = [TESTS / path for path in (*TOOLS, *MODEL_CHECKS, *GUIDES, *MANY_PROCESSES)]
 """Never add a file that is the only test of a guarantee."""
 

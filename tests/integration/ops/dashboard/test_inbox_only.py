@@ -78,6 +78,7 @@ def test_the_tab_counts_each_consumer_with_a_problem_once_and_a_dropped_type_is_
 
 
 @on_servers
+@pytest.mark.long
 def test_the_dashboard_shows_and_audits_with_only_the_inbox(service: DashboardHarness) -> None:
     overview = service.open().assert_text("has 1 dead letter", "Dead letters 1")
     assert "Relays" not in overview.text

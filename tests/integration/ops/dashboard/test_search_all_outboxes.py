@@ -105,6 +105,7 @@ def test_find_names_only_the_outboxes_that_it_searched_to_the_end(inline: Inline
 
 
 @on_servers
+@pytest.mark.long
 def test_the_search_box_of_one_outbox_lists_the_events_of_all(
     dashboard: DashboardHarness, databases: dict[str, str]
 ) -> None:

@@ -105,6 +105,7 @@ def test_each_sequence_that_was_not_copied_with_its_table_is_detected_and_fixed(
         assert {f"{name} is ahead" in report for name in sequences.scalars()} == {True}
 
 
+@pytest.mark.long
 def test_changes_to_prefixed_postgres_tables_are_detected_and_fixed(postgres_url: str) -> None:
     doctor = DoctorHarness(postgres_url, "a_")
     doctor.assert_detects_and_fixes(
@@ -135,6 +136,7 @@ def test_changes_to_prefixed_postgres_tables_are_detected_and_fixed(postgres_url
 
 
 @on("mysql", *OTHERS)
+@pytest.mark.long
 def test_changes_to_prefixed_mysql_tables_are_detected_and_fixed(database_url: str) -> None:
     doctor = DoctorHarness(database_url, "a_")
     doctor.assert_detects_and_fixes(
