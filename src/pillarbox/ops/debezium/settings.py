@@ -61,6 +61,13 @@ NO_LOSS: Final = {
     "producer.override.enable.idempotence": "true",
 }
 
+_PARTITIONER_CLASS: Final = "producer.override.partitioner.class"
+_IGNORE_KEYS: Final = "producer.override.partitioner.ignore.keys"
+_PARTITIONERS_THAT_IGNORE_KEYS: Final = (
+    "org.apache.kafka.clients.producer.RoundRobinPartitioner",
+    "org.apache.kafka.clients.producer.UniformStickyPartitioner",
+)
+
 TUNED: Final = {
     "poll.interval.ms": "10",
     "max.batch.size": "8192",
@@ -114,7 +121,7 @@ class ConnectorOptions:
     Attributes:
         tuned: Use Pillarbox's settings for throughput and latency instead of Debezium's defaults.
         plugin: Use Pillarbox's header transform (see `build_plugin`). The Kafka Connect workers must have it installed.
-        overrides: Additional settings. They can replace any setting except the `required_settings`.
+        overrides: Additional settings. They must not change the `required_settings`, or make Kafka ignore the keys.
         outbox_is_idle: The caller guarantees that no event is added until the snapshot has finished, so the snapshot
             takes no lock. The lab and the benchmarks use this on shared servers. The command has no such option.
     """
@@ -153,7 +160,7 @@ def connector_settings(
     """Return the complete configuration for the database at ``url`` and the Kafka cluster at ``broker``.
 
     Raises:
-        ConfigError: An override changes a required setting, or a TLS option cannot be translated (PB-001).
+        ConfigError: An override can lose or reorder records, or a TLS option cannot be translated (PB-001).
         InvalidUrlError: Debezium cannot publish to this broker URL (PB-002).
     """
     required = required_settings(name, table)
@@ -162,11 +169,7 @@ def connector_settings(
     if options.outbox_is_idle:
         overrides[LOCKING_MODE] = "none"
 
-    conflicts = sorted(key for key, value in overrides.items() if key in required and required[key] != value)
-    if conflicts:
-        raise ConfigError(
-            f"Changing {conflicts[0]} could alter or lose records.", fix="Remove it from the --set options."
-        )
+    _refuse_unsafe_overrides(overrides, required)
 
     transforms = {"transforms": "outbox"}
     if options.plugin:
@@ -186,6 +189,23 @@ def connector_settings(
         **tuning,
         **overrides,
     }
+
+
+def _refuse_unsafe_overrides(overrides: Mapping[str, str], required: Mapping[str, str]) -> None:
+    fix = "Remove it from the --set options."
+    for name, value in sorted(overrides.items()):
+        if name in required and value != required[name]:
+            raise ConfigError(f"Changing {name} could alter or lose records.", fix=fix)
+        if _ignores_keys(name, value):
+            raise ConfigError(f"{name}={value} spreads a key over partitions, which breaks its order.", fix=fix)
+
+
+def _ignores_keys(name: str, value: str) -> bool:
+    """Check a setting against https://kafka.apache.org/documentation/#producerconfigs_partitioner.class."""
+    value = value.strip()  # Kafka does the same.
+    if name == _IGNORE_KEYS:
+        return value.lower() != "false"
+    return name == _PARTITIONER_CLASS and value in _PARTITIONERS_THAT_IGNORE_KEYS
 
 
 def required_settings(name: str, table: CapturedTable) -> dict[str, str]:

@@ -277,3 +277,23 @@ def test_config_masks_secrets_and_reports_invalid_input(engine: Engine, database
         "PB-112", "http://***@"
     )
     inline.run("debezium", "plugin", "--libs", ".", "--out", ".").assert_stderr("PB-001", "connect-api")
+
+
+@pytest.mark.parametrize(
+    ("name", "unsafe", "safe"),
+    [
+        ("ignore.keys", " True", "FALSE "),
+        ("class", "org.apache.kafka.clients.producer.RoundRobinPartitioner ", "com.example.KeyPartitioner"),
+    ],
+)
+def test_PB_001_partitioner_that_ignores_keys_is_refused(
+    engine: Engine, database_url: str, inline: Inline, name: str, unsafe: str, safe: str
+) -> None:
+    environment = {"PILLARBOX_DATABASE": database_url, "PILLARBOX_BROKER": "kafka://a"}
+    setting = f"producer.override.partitioner.{name}"
+
+    refused = inline.run("debezium", "config", "--set", f"{setting}={unsafe}", env=environment)
+    accepted = inline.run("debezium", "config", "--set", f"{setting}={safe}", env=environment)
+
+    refused.assert_stderr("PB-001", setting)
+    assert setting in accepted.json["config"]
