@@ -6,6 +6,7 @@ from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from uuid import uuid4
 
+import kombu
 import pytest
 from celery import Task, chord, group
 from celery.app.trace import build_tracer
@@ -314,6 +315,19 @@ def test_only_a_task_that_its_exchange_delays_may_reach_no_queue(engine, rabbitm
         assert publish({}).cause == "unroutable"
         assert publish({"x-delay": 0}).cause == "unroutable"
         assert publish({"x-delay": 5000}) == Confirmed()
+
+
+def test_a_task_with_x_delay_must_reach_a_queue_if_its_exchange_is_an_ordinary_one(engine, rabbitmq_url):
+    with application(engine, rabbitmq_url) as app, closing(publisher_of(app)) as publisher:
+        app.conf.task_queues = [kombu.Queue("billing", kombu.Exchange("tasks", "topic"), routing_key="bill.#")]
+
+        def publish(routing_key):
+            call = app.tasks["double"].s(1).set(queue="billing", routing_key=routing_key, headers={"x-delay": 5000})
+            (outcome,) = publisher.publish([message_of(*capture_events(call)[1][0])])
+            return outcome
+
+        assert publish("bill.new") == Confirmed()
+        assert publish("misspelled").cause == "unroutable"
 
 
 def test_the_publisher_reports_a_rejected_password_as_access_denied(engine, rabbitmq_url):

@@ -122,14 +122,15 @@ def test_tasks_of_two_applications_and_events_each_reach_their_own_broker(
     assert (queued_numbers(redis, database=1), queued_numbers(redis, "urgent", database=1)) == ([3], [4])
 
 
+@pytest.mark.parametrize("headers", [{}, {"x-delay": 5000}], ids=["no-header", "x-delay"])
 def test_a_topic_exchange_on_redis_delivers_a_task_or_lets_it_wait(
-    harness: OutboxHarness, redis: OwnRedis, create_app: CreateApp
+    harness: OutboxHarness, redis: OwnRedis, create_app: CreateApp, headers: dict[str, int]
 ) -> None:
     """The event broker is the same Redis, as in a project that has followed an older guide."""
     queues = [Queue("billing", KombuExchange("tasks", "topic"), routing_key="bill.#")]
     app = create_app("shop", redis.url, task_queues=queues)
-    add_tasks(harness, app, 1, queue="billing", routing_key="bill.new")
-    add_tasks(harness, app, 2, queue="billing", routing_key="misspelled")
+    add_tasks(harness, app, 1, queue="billing", routing_key="bill.new", headers=headers)
+    add_tasks(harness, app, 2, queue="billing", routing_key="misspelled", headers=headers)
 
     drain(harness, f"{redis.url}?durable=no", tasks=app)
 

@@ -93,7 +93,8 @@ class CeleryApplication(TaskApplication):
         # A broker also accepts a message that reaches no queue, and Kombu declares a queue only once per connection.
         # Two kinds of task cannot be checked. A broadcast may have no receiver. RabbitMQ's delayed message plugin
         # returns each mandatory message that it delays, and still delivers it later.
-        is_delayed_by_exchange = bool(route.exchange and properties.headers.get("x-delay"))
+        has_delay = bool(properties.headers.get("x-delay"))
+        is_delayed_by_exchange = has_delay and _may_use_delay_plugin(connection, route, declare)
         must_reach_queue = bool(declare) and not is_delayed_by_exchange
 
         try:
@@ -138,6 +139,21 @@ def _find_route(message: Message, headers: dict[str, str]) -> _Route:
     if exchange and queue == (declared_queue or exchange):
         return _Route(exchange, routing_key=message.routing_key or "", queue=declared_queue)
     return _Route(exchange="", routing_key=queue, queue=queue)  # The default exchange routes by the queue's name.
+
+
+def _may_use_delay_plugin(connection: Any, route: _Route, queues: list[Any]) -> bool:
+    """Return False if the task's exchange is known to be an ordinary one, which ignores the header ``x-delay``."""
+    if not route.exchange or isinstance(connection.transport, virtual.Transport):
+        return False
+
+    # AMQP cannot ask for the type of an exchange, but RabbitMQ refuses to declare an exchange with the wrong type.
+    for queue in queues:
+        exchange = queue.exchange
+        is_declared = exchange and not (queue.no_declare or exchange.no_declare or exchange.passive)
+        if is_declared and exchange.name == route.exchange:
+            return bool(exchange.type == "x-delayed-message")
+
+    return True
 
 
 def _is_unroutable(channel: Any, route: _Route) -> bool:
