@@ -85,7 +85,8 @@ class KafkaProxy:
                 threading.Thread(target=self._serve, args=(client, address), daemon=True).start()
 
     def _serve(self, client: socket.socket, address: tuple[str, int]) -> None:
-        with suppress(ConnectionError), client, socket.create_connection(address, _TIMEOUT) as broker:
+        # Kafka never answers a JoinGroup request that the client has given up and repeated on another connection.
+        with suppress(ConnectionError, TimeoutError), client, socket.create_connection(address, _TIMEOUT) as broker:
             while True:
                 request = _read_frame(client)
                 _write_frame(client, self._answer(request, broker))
