@@ -49,6 +49,7 @@ def test_all_entry_points_apply_the_same_settings_in_the_same_order(tmp_path: Pa
     result = json.loads(subprocess.check_output(command, cwd=tmp_path, env=os.environ | ENVIRONMENT, timeout=100))
 
     shown = {setting["key"]: setting["value"] for setting in result["shown"] if setting["key"] != "database"}
+    shown["tasks"] = shown["tasks"] or []  # The command shows an empty list as a setting without a value.
     assert shown.items() >= EXPECTED.items()
 
     def flatten(settings: dict[str, Any]) -> dict[str, Any]:
