@@ -48,7 +48,7 @@ class Nats:
     def start(self) -> None:
         process = self.parts()[self.name]
         if process.pid() is None:
-            process.spawn([program(self.layout), "-c", self._configuration()])
+            process.spawn([program(self.layout), "-c", self.write_configuration()])
         process.wait(lambda: answers(self.layout.port(PORT)), seconds=20)
 
     def start_part(self, part: str) -> None:
@@ -57,7 +57,7 @@ class Nats:
     def end(self) -> None:
         self.parts()[self.name].end()
 
-    def _configuration(self) -> Path:
+    def write_configuration(self) -> Path:
         path = self.layout.path("data", self.name) / "nats.conf"
         store = self.layout.path("data", self.name, "store")
         path.write_text(CONFIGURATION.format(port=self.layout.port(PORT), store=store))

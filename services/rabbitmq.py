@@ -70,7 +70,7 @@ class RabbitMQ:
     def start(self) -> None:
         parts = self.parts()
         owner = user_for("rabbitmq")
-        environment = self._environment(owner)
+        environment = self.build_environment(owner)
         if parts[self.port_mapper].pid() is None:
             parts[self.port_mapper].spawn(["epmd"], user=owner, env=environment)
             epmd_port = self._port(EPMD)
@@ -91,7 +91,7 @@ class RabbitMQ:
     def _port(self, offset: int) -> int:
         return self.layout.port(offset + self.port_shift)
 
-    def _environment(self, owner: str | None) -> dict[str, str]:
+    def build_environment(self, owner: str | None) -> dict[str, str]:
         """Return the node's complete environment, which ignores the package's configuration."""
         home = self.layout.path("data", self.name, owner=owner)
         configuration = home / "rabbitmq.conf"
@@ -165,9 +165,9 @@ class RabbitMQ4(RabbitMQ):
             f"{self._folder / 'bin'}:{RabbitMQ.programs(self)[1]}",
         )
 
-    def _environment(self, owner: str | None) -> dict[str, str]:
+    def build_environment(self, owner: str | None) -> dict[str, str]:
         # Erlang has the path built in to which it was unpacked, but that folder has since been renamed.
-        return RabbitMQ._environment(self, owner) | {"ERL_ROOTDIR": str(self._folder / "lib/erlang")}
+        return RabbitMQ.build_environment(self, owner) | {"ERL_ROOTDIR": str(self._folder / "lib/erlang")}
 
     @property
     def _folder(self) -> Path:

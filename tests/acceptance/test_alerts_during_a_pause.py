@@ -10,7 +10,7 @@ from pillarbox import Event, Outbox, relay_for
 from pillarbox.db.schema import outbox_broker_message
 from pillarbox.ops.status.wiring import collect_backlog
 from pillarbox.ops.telemetry.backlog import BacklogReading
-from pillarbox.ops.telemetry.metrics import _outbox_metrics, _subscription_metrics
+from pillarbox.ops.telemetry.metrics import outbox_metrics, subscription_metrics
 from pillarbox.support.config import Config
 from pillarbox_lab.conformance.consumer_harness import WAIT
 from services.waiting import wait_until
@@ -26,7 +26,7 @@ def scrape(**url_by_job: str) -> str:
     for job, url in url_by_job.items():
         backlog = collect_backlog(Config(database=url, broker="database"))
         readings = {"shop": BacklogReading(backlog, age=0.0, duration=0.0, errors=0, findings=backlog.findings)}
-        for metric in (*_outbox_metrics(readings), *_subscription_metrics(readings)):
+        for metric in (*outbox_metrics(readings), *subscription_metrics(readings)):
             for sample in metric.samples:
                 labels = ",".join(f'{name}="{value}"' for name, value in (sample.labels | {"job": job}).items())
                 lines.append(f"{sample.name}{{{labels}}} {sample.value}")

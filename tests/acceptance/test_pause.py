@@ -22,7 +22,7 @@ from pillarbox.db.schema import inbox_audit, inbox_consumer
 from pillarbox.errors import ConfigError, DatabaseUnavailableError
 from pillarbox.ops.status.wiring import collect_backlog
 from pillarbox.ops.telemetry.backlog import BacklogReading
-from pillarbox.ops.telemetry.metrics import _subscription_metrics
+from pillarbox.ops.telemetry.metrics import subscription_metrics
 from pillarbox.support.config import Config
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness
 from pillarbox_lab.ports import free_port
@@ -253,7 +253,7 @@ def test_the_operator_and_the_application_cannot_end_each_others_pause(service: 
 def test_the_lag_of_a_paused_consumer_causes_no_autoscaling(service: Service) -> None:
     def read_gauge(name: str) -> dict[str, float]:
         backlog = collect_backlog(Config(database=service.url, broker=str(service.harness.under_test.broker)))
-        metrics = _subscription_metrics({"shop": BacklogReading(backlog, 0.0, 0.0, 0, [])})
+        metrics = subscription_metrics({"shop": BacklogReading(backlog, 0.0, 0.0, 0, [])})
         (gauge,) = [metric for metric in metrics if metric.name == f"pillarbox_subscription_{name}"]
         return {sample.labels["consumer"]: sample.value for sample in gauge.samples}
 

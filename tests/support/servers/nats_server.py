@@ -136,7 +136,7 @@ class OwnNats(Nats):
 
     def reload(self, extra: str) -> None:
         """Replace ``extra`` in the configuration file, and tell the server to read it again."""
-        replace(self, extra=extra)._configuration()
+        replace(self, extra=extra).write_configuration()
         self.send(signal.SIGHUP)
 
     def kill(self) -> None:
@@ -147,11 +147,11 @@ class OwnNats(Nats):
         """Start the server and wait until it is ready."""
         process = self.parts()[self.name]
         if process.pid() is None:
-            process.spawn([program(Layout.of_checkout()), "-c", self._configuration()])
+            process.spawn([program(Layout.of_checkout()), "-c", self.write_configuration()])
         process.wait(lambda: self.ready(self.port), seconds=20)
 
-    def _configuration(self) -> Path:
-        path = super()._configuration()
+    def write_configuration(self) -> Path:
+        path = super().write_configuration()
         configuration = path.read_text().replace("jetstream {", f"jetstream {{\n{self.jetstream}\n")
         path.write_text(configuration + self.extra)
         return path

@@ -50,8 +50,8 @@ class OwnRabbitMQ(RabbitMQ):
         self.parts()[self.name].end(seconds=30)
         self.start()
 
-    def _environment(self, owner: str | None) -> dict[str, str]:
-        environment: Mapping[str, str] = super()._environment(owner)
+    def build_environment(self, owner: str | None) -> dict[str, str]:
+        environment: Mapping[str, str] = super().build_environment(owner)
         with Path(environment["RABBITMQ_CONFIG_FILE"]).open("a") as file:
             file.write(LISTENER.format(port=self.layout.port(TLS), folder=self.certificates))
         return dict(environment)

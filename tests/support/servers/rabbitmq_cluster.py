@@ -56,8 +56,8 @@ class Node(RabbitMQ):
         with urllib.request.urlopen(request, timeout=10) as response:
             return json.load(response)
 
-    def _environment(self, owner: str | None) -> dict[str, str]:
-        environment: Mapping[str, str] = super()._environment(owner)
+    def build_environment(self, owner: str | None) -> dict[str, str]:
+        environment: Mapping[str, str] = super().build_environment(owner)
 
         # The first node starts alone. RabbitMQ 4 would spend almost two minutes looking for the others.
         peer_discovery = PEER_DISCOVERY if self.number > 1 else ""

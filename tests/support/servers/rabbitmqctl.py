@@ -21,7 +21,7 @@ def rabbitmqctl(*arguments: str) -> str:
     owner = user_for("rabbitmq")
     result = subprocess.run(
         [TOOL, "-q", *arguments],
-        env=server._environment(owner),
+        env=server.build_environment(owner),
         user=owner,
         extra_groups=None if owner is None else [],
         cwd="/",

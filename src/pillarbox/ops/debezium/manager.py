@@ -139,7 +139,7 @@ class ConnectorManager:
         settings = connector_settings(self.name, self.table, self._engine.url, broker, options)
         self._transactions.read(partial(self.table.kind.check_locking_mode, overrides=options.overrides))
         if self._transactions.read(read_connector) is None:
-            self._transactions.read(_check_relays_can_stop)
+            self._transactions.read(check_relays_can_stop)
 
         self._run_in_autocommit(self.table.kind.check_server)
         status = self.status()
@@ -192,7 +192,7 @@ class ConnectorManager:
         self._run_in_autocommit(wait)  # The relays still publish while a long transaction delays the switch.
         self._change_mode(partial(use_connector, name=self.name))
         self._run_in_autocommit(wait)
-        self._transactions.read(_check_relays_can_stop)
+        self._transactions.read(check_relays_can_stop)
 
     def _wait_for_snapshot(self, timeout: float) -> None:
         """Wait for a stored offset after the snapshot. Kafka has then acknowledged all of the snapshot's records.
@@ -413,7 +413,7 @@ def _needs_relay(connection: Connection) -> bool:
     return any(name is None or not is_kafka_topic(name) for (name,) in destinations)
 
 
-def _check_relays_can_stop(connection: Connection) -> None:
+def check_relays_can_stop(connection: Connection) -> None:
     if _needs_relay(connection):
         raise UnsupportedWithDebeziumError(
             "The outbox has unsent tasks, or unsent events that are scheduled, have failed, have a second destination"

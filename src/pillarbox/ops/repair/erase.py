@@ -50,7 +50,7 @@ ERASED: Final = "(erased)"
 _BATCH_SIZE: Final = 200
 _SCAN_SIZE: Final = 10_000
 _FINAL_STATES: Final = ("SENT", "DISCARDED", "CANCELED")
-_EMPTY_EVENT: Final = {"payload": b"", "headers": None, "content_type": ERASED_CONTENT_TYPE}
+EMPTY_EVENT: Final = {"payload": b"", "headers": None, "content_type": ERASED_CONTENT_TYPE}
 
 
 class AggregateEvents(NamedTuple):
@@ -221,7 +221,7 @@ class Erasure:
             remove_queued(connection, row_ids)
 
         replace_errors(connection, row_ids, ERASED)
-        connection.execute(update(outbox_event).where(in_list(outbox_event.c.id, row_ids)).values(_EMPTY_EVENT))
+        connection.execute(update(outbox_event).where(in_list(outbox_event.c.id, row_ids)).values(EMPTY_EVENT))
 
         # The events are locked now, so `requeue` cannot queue them any more. It may have done so just before.
         unsent = self._read_unsent(connection, batch)
@@ -273,7 +273,7 @@ def _scan(
 
 def _erase_archived(connection: Connection, event_ids: Sequence[str]) -> None:
     if has_table(connection, outbox_archive.name):
-        connection.execute(update(outbox_archive).where(outbox_archive.c.event_id.in_(event_ids)).values(_EMPTY_EVENT))
+        connection.execute(update(outbox_archive).where(outbox_archive.c.event_id.in_(event_ids)).values(EMPTY_EVENT))
         has_error = outbox_archive_delivery.c.event_id.in_(event_ids), outbox_archive_delivery.c.error != ""
         connection.execute(update(outbox_archive_delivery).where(*has_error).values(error=ERASED))
 

@@ -213,8 +213,8 @@ class RelayCollector:
         yield _build_info()
         yield from _relay_metrics(self._monitor.snapshots())
         readings = self._monitor.backlogs()
-        yield from _outbox_metrics(readings)
-        yield from _subscription_metrics(readings)
+        yield from outbox_metrics(readings)
+        yield from subscription_metrics(readings)
 
 
 class ConsumerCollector:
@@ -282,7 +282,7 @@ def _health_values(health: Health) -> dict[str, float]:
     return {name: float(value) for name, value in values.items() if isinstance(value, int | float)}
 
 
-def _outbox_metrics(readings: Mapping[str, BacklogReading]) -> Iterator[Metric]:
+def outbox_metrics(readings: Mapping[str, BacklogReading]) -> Iterator[Metric]:
     gauges = {outbox: _outbox_values(reading) for outbox, reading in readings.items()}
     for name, help_text in OUTBOX_GAUGES.items():
         labels = ["outbox", SECOND_LABELS[name]] if name in SECOND_LABELS else ["outbox"]
@@ -297,7 +297,7 @@ def _outbox_metrics(readings: Mapping[str, BacklogReading]) -> Iterator[Metric]:
     yield _metric(_REFRESH_ERRORS, "Failed queries for the outbox metrics", ["outbox"], errors)
 
 
-def _subscription_metrics(readings: Mapping[str, BacklogReading]) -> Iterator[Metric]:
+def subscription_metrics(readings: Mapping[str, BacklogReading]) -> Iterator[Metric]:
     gauges = {}
     for outbox, reading in readings.items():
         if not reading.backlog:

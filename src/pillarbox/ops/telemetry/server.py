@@ -167,7 +167,7 @@ class _Server(HTTPServer):
         self.routes = routes
         self.awaiting_request: dict[socket.socket, None] = {}  # in the order of arrival
         self._free_connections = threading.Semaphore(MAX_CONNECTIONS)
-        super().__init__((address.host, address.port), _Handler)
+        super().__init__((address.host, address.port), RequestHandler)
 
     def server_bind(self) -> None:
         # Skip HTTPServer.server_bind(), which does a DNS lookup of the host's name without a timeout.
@@ -209,7 +209,7 @@ class _Server(HTTPServer):
         self._stop_reading(count=MAX_CONNECTIONS)
 
 
-class _Handler(BaseHTTPRequestHandler):
+class RequestHandler(BaseHTTPRequestHandler):
     server: _Server
     timeout = REQUEST_TIMEOUT
     server_version = "pillarbox"

@@ -97,11 +97,11 @@ def test_event_is_kept_while_an_operator_has_locked_one_of_its_rows(outbox: SqlO
 def test_dead_letter_that_is_replayed_just_before_it_is_locked_is_kept(
     outbox: SqlOutbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ids, lock_parked = insert(outbox, EventSpec(["DEAD"], [60])), selection._lock_parked
+    ids, lock_parked = insert(outbox, EventSpec(["DEAD"], [60])), selection.lock_parked
 
     def replay_and_lock(connection: Connection, *arguments: Any) -> Any:
         connection.exec_driver_sql("UPDATE pillarbox_parked SET state = 'RETRY', due_at = error_at")
         return lock_parked(connection, *arguments)
 
-    monkeypatch.setattr(selection, "_lock_parked", replay_and_lock)
+    monkeypatch.setattr(selection, "lock_parked", replay_and_lock)
     assert find_prunable(outbox, ids) == []

@@ -128,7 +128,7 @@ def test_register_refuses_while_a_row_waits_that_would_stop_the_connector(
 ) -> None:
     with engine.begin() as connection:
         Outbox().add(connection, EVENT, "orders")
-        manager._check_relays_can_stop(connection)
+        manager.check_relays_can_stop(connection)
 
         if waiting == "task":
             add_task(connection)
@@ -136,7 +136,7 @@ def test_register_refuses_while_a_row_waits_that_would_stop_the_connector(
             Outbox().add(connection, EVENT, "new orders")
 
         with pytest.raises(UnsupportedWithDebeziumError, match="unsent tasks"):
-            manager._check_relays_can_stop(connection)
+            manager.check_relays_can_stop(connection)
 
 
 def test_an_event_with_one_of_two_destinations_left_needs_a_relay(engine: Engine) -> None:
@@ -145,7 +145,7 @@ def test_an_event_with_one_of_two_destinations_left_needs_a_relay(engine: Engine
         Outbox().add(connection, EVENT, ["a", "b"])
         connection.exec_driver_sql("DELETE FROM pillarbox_ready WHERE destination_no = 1")
         with pytest.raises(UnsupportedWithDebeziumError):
-            manager._check_relays_can_stop(connection)
+            manager.check_relays_can_stop(connection)
 
 
 def test_requeue_is_refused_and_keeps_the_receipt(database_url: str) -> None:

@@ -83,7 +83,7 @@ def test_other_paths_and_methods_get_the_right_status(
 def test_idle_sockets_delay_no_probe_and_use_a_limited_number_of_threads(
     monkeypatch: pytest.MonkeyPatch, relays: FakeRelays, sent: bytes
 ) -> None:
-    monkeypatch.setattr(server._Handler, "timeout", FOREVER)
+    monkeypatch.setattr(server.RequestHandler, "timeout", FOREVER)
     monkeypatch.setattr(server, "REQUEST_TIMEOUT", FOREVER)
     with serve(ANY_PORT, monitoring_routes(relays)) as bound, ExitStack() as clients:
         before = threading.active_count()
@@ -94,7 +94,7 @@ def test_idle_sockets_delay_no_probe_and_use_a_limited_number_of_threads(
 
 
 def test_an_idle_socket_is_closed(monkeypatch: pytest.MonkeyPatch, address: ListenAddress) -> None:
-    monkeypatch.setattr(server._Handler, "timeout", 0.1)
+    monkeypatch.setattr(server.RequestHandler, "timeout", 0.1)
     with socket.create_connection(address, timeout=10) as client:
         assert client.recv(100) == b""
 

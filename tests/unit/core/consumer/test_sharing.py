@@ -6,7 +6,7 @@ import pytest
 
 from pillarbox import FailurePolicy
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer.running.heartbeat import _Sampler
+from pillarbox.core.consumer.running.heartbeat import Sampler
 from pillarbox.core.consumer.scheduling.backlogs import BEHIND_SECONDS, MAX_SHARED_EVENTS, RECOUNT_SECONDS
 from pillarbox.core.consumer.scheduling.claim_budget import KEEP_WORKER_SECONDS, SHARED_BACKLOG_SECONDS
 from pillarbox.core.consumer.scheduling.jobs import ClaimKind, Done, Mode
@@ -156,7 +156,7 @@ def test_heartbeat_offers_no_workers_with_a_problem(offers_workers: bool, error:
     process = Process()
     state = process.queue.snapshot()._replace(seconds_since_poll=0.0, errors=[error])
     process.context.loop_state = lambda: state  # type: ignore[method-assign]
-    sampler = _Sampler(process.context, 0.0, offers_workers=offers_workers)
+    sampler = Sampler(process.context, 0.0, offers_workers=offers_workers)
     process.stats.acknowledged, process.stats.applied = 100, 10
     sampler.sample(5.0)
     report = sampler.report(5.0)

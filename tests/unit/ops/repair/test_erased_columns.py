@@ -4,7 +4,7 @@ import pytest
 from sqlalchemy import Table
 
 from pillarbox.db.schema import outbox_archive, outbox_event
-from pillarbox.ops.repair.erase import _EMPTY_EVENT
+from pillarbox.ops.repair.erase import EMPTY_EVENT
 
 WITHOUT_PERSONAL_DATA = {
     "id",
@@ -23,6 +23,6 @@ KEPT_IDENTIFIERS = {"event_id", "aggregate_id", "event_key", "routing_key", "mor
 
 @pytest.mark.parametrize("table", [outbox_event, outbox_archive], ids=lambda table: table.name)
 def test_each_column_of_an_event_is_erased_or_declared_free_of_personal_data(table: Table) -> None:
-    undecided = set(table.columns.keys()) - _EMPTY_EVENT.keys() - WITHOUT_PERSONAL_DATA - KEPT_IDENTIFIERS
+    undecided = set(table.columns.keys()) - EMPTY_EVENT.keys() - WITHOUT_PERSONAL_DATA - KEPT_IDENTIFIERS
 
-    assert not undecided, f"Add {sorted(undecided)} to _EMPTY_EVENT in erase.py, or to WITHOUT_PERSONAL_DATA here."
+    assert not undecided, f"Add {sorted(undecided)} to EMPTY_EVENT in erase.py, or to WITHOUT_PERSONAL_DATA here."

@@ -122,7 +122,7 @@ def _may_drop(policy: FailurePolicy) -> bool:
     return "drop" in actions
 
 
-class _Sampler:
+class Sampler:
     """Measures how long a state has lasted, by comparing samples of the consumer's loop."""
 
     def __init__(self, runtime: ConsumerContext, now: float, *, offers_workers: bool) -> None:
@@ -262,7 +262,7 @@ class _Entry:
 
     def __init__(self, runtime: ConsumerContext, *, offers_workers: bool) -> None:
         self.runtime = runtime
-        self.sampler = _Sampler(runtime, time.monotonic(), offers_workers=offers_workers)
+        self.sampler = Sampler(runtime, time.monotonic(), offers_workers=offers_workers)
         self.instance = f"{socket.gethostname()[:_MAX_HOST_LENGTH]}-{os.getpid()}-{secrets.token_hex(3)}"
         self.started = threading.Event()
         self.stopped = threading.Event()

@@ -192,7 +192,7 @@ class InTestCase(CommonCases, TestCase):
         assert column(queued) == ["PENDING"] * 3 + ["SCHEDULED"] * 3
 
     def test_the_first_add_runs_no_extra_queries(self):
-        outbox._get_table_info.cache_clear()
+        outbox.get_table_info.cache_clear()
         with atomic(), self.assertNumQueries(1 if connection.vendor == "postgresql" else 2):
             outbox.add(order_placed())
 
