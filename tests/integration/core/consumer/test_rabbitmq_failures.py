@@ -98,9 +98,10 @@ def test_heartbeats_continue_during_a_slow_handler(proxied: ProxiedBroker) -> No
 def test_consumer_resumes_after_a_broker_outage(proxied: ProxiedBroker) -> None:
     consumer = proxied.consumer()
     with consumer.start() as running:
+        running.wait_until(lambda: consumer.health().ready, 20)
         proxied.proxy.refuse()
         proxied.harness.send(proxied.harness.message(1))
-        time.sleep(0.3)
+        running.wait_until(lambda: not consumer.health().ready, 20)
         proxied.proxy.heal()
         running.wait_until(lambda: consumer.stats.acknowledged == 1, 20)
     assert proxied.harness.notes() == ["1"]

@@ -21,6 +21,7 @@ from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.events.destination import Topic
 from pillarbox.support.config.models import RetentionConfig
 from pillarbox_lab.conformance.store_harness import event
+from services.waiting import wait_until
 from tests.support.outbox.event_specs import event_ids, receipt_ids
 from tests.support.outbox.sql_outbox import SqlOutbox
 from tests.support.relay_intervals import settings_with_intervals
@@ -50,9 +51,10 @@ def run_workload(outbox: SqlOutbox, seconds: float) -> None:
     workload = Workload(outbox)
     with workload.running():
         time.sleep(seconds)
-        deadline = time.monotonic() + 30
-        while not workload.all_roles_made_progress() and time.monotonic() < deadline:
-            time.sleep(0.1)
+        wait_until(
+            lambda: workload.failures or workload.all_roles_made_progress(),
+            what=lambda: f"progress in all roles: {workload.counts}",
+        )
     assert workload.failures == []
     assert workload.all_roles_made_progress(), (workload.counts, len(workload.publisher.arrived))
     after = deadlock_report(outbox)

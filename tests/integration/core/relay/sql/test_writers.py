@@ -1,9 +1,7 @@
 """Which open transactions count as writers that the low watermark must wait for."""
 
 import time
-from collections.abc import Callable
 from contextlib import closing
-from typing import Any
 
 import pytest
 from sqlalchemy import create_engine, text
@@ -14,17 +12,10 @@ from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox_lab.conformance.store_harness import event
 from services.access import DATABASES, unique
+from services.waiting import wait_until
 from tests.support.outbox.sql_outbox import SqlOutbox
 
 pytestmark = [pytest.mark.services, pytest.mark.parametrize("shared_outbox", DATABASES, indirect=True)]
-
-
-def eventually(read: Callable[[], Any], condition: Callable[[Any], bool]) -> Any:
-    deadline = time.monotonic() + 5.0
-    while not condition(transactions := read()):
-        assert time.monotonic() < deadline, f"still {transactions} after 5 s"
-        time.sleep(0.02)
-    return transactions
 
 
 def test_a_transaction_that_only_reads_is_no_writer(outbox: SqlOutbox) -> None:
@@ -55,10 +46,7 @@ def test_writer_stays_listed_until_its_transaction_ends_even_when_prepared(outbo
         for sql in begin:
             writer.exec_driver_sql(sql)
         insert.insert(writer, [insert.build_row(event(key="k"))])
-        writer_ids = (
-            eventually(relay.store.open_transactions, lambda transactions: (transactions or frozenset()) - others)
-            - others
-        )
+        writer_ids = wait_until(lambda: (relay.store.open_transactions() or frozenset()) - others)
         for sql in end:
             writer.exec_driver_sql(sql)
         try:
@@ -66,16 +54,16 @@ def test_writer_stays_listed_until_its_transaction_ends_even_when_prepared(outbo
         except DBAPIError as error:
             engine.dispose()
             pytest.skip(f"this server prepares no transactions: {error.orig}")
-        assert eventually(
-            relay.store.open_transactions, lambda transactions: (transactions or frozenset()) & writer_ids
-        )
+        wait_until(lambda: (relay.store.open_transactions() or frozenset()) & writer_ids)
         assert relay.read() == []
         writer.exec_driver_sql(commit)
     engine.dispose()
-    eventually(
-        relay.store.open_transactions,
-        lambda transactions: transactions is not None and writer_ids.isdisjoint(transactions),
-    )
+
+    def has_writer_ended() -> bool:
+        transactions = relay.store.open_transactions()
+        return transactions is not None and writer_ids.isdisjoint(transactions)
+
+    wait_until(has_writer_ended)
     assert len(relay.read()) == 1
 
 
