@@ -1,6 +1,10 @@
-"""Observe Pillarbox's background threads by their names, without access to the objects that own them."""
+"""Observe and control Pillarbox's background threads, without access to the objects that own them."""
 
 import threading
+from collections.abc import Callable
+from unittest import mock
+
+import pytest
 
 from services.waiting import wait_until
 
@@ -18,3 +22,14 @@ class NewThreads:
 
     def wait_until_ended(self) -> None:
         wait_until(lambda: not self.count(), what=f"the thread {self._name} to end")
+
+
+def replace_event_wait(monkeypatch: pytest.MonkeyPatch, module: str, wait: Callable[[float], object]) -> None:
+    """Make each `threading.Event` that this module creates from now on call ``wait`` instead of waiting."""
+
+    def create_event() -> threading.Event:
+        event = threading.Event()
+        monkeypatch.setattr(event, "wait", wait)
+        return event
+
+    monkeypatch.setattr(f"{module}.threading", mock.Mock(wraps=threading, Event=create_event))

@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
+from unittest import mock
 
 from sqlalchemy import Connection, Engine, text
 
@@ -84,9 +85,10 @@ class SqlOutbox:
                 connection.execute(text(f"DELETE FROM {table}"))
 
     def _close_stores(self) -> None:
-        for store in self._stores:  # keep the pool, because reconnecting would dominate the test time
-            store.database.close()
-            store._heartbeat_database.close()
+        # Keep the pool, because reconnecting would dominate the test time.
+        with mock.patch.object(self.relay_engine, "dispose"):
+            for store in self._stores:
+                store.close()
         self._stores.clear()
 
     # Relays -----------------------------------------------------------------------------------------------------------

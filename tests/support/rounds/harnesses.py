@@ -88,6 +88,10 @@ class Harness(Protocol):
         """Return a store for a new relay."""
         ...
 
+    def get_engine(self, store: Store) -> Engine | None:
+        """Return the engine of a store, or None if the store is in memory."""
+        ...
+
     def cut(self) -> int:
         """Terminate all database connections and return their number."""
         ...
@@ -129,6 +133,9 @@ class MemoryHarness:
 
     def store(self, relay_id: str, lease: float) -> Store:
         return MemoryStore(self.outbox, relay_id=relay_id, lease=lease)
+
+    def get_engine(self, store: Store) -> None:
+        return None
 
     def cut(self) -> int:
         return 0
@@ -202,7 +209,7 @@ class SqlHarness:
         self.writers: Engine = create_own_engine(url, pool_size=8)
         install(self.engine, ["outbox", "inbox"])
         self._name = self.engine.url.database
-        self._relay_engines: list[Engine] = []
+        self._relay_engines: dict[Store, Engine] = {}
         with self.engine.begin() as connection:
             connection.exec_driver_sql("CREATE TABLE aggregate (name VARCHAR(20) PRIMARY KEY, version INT NOT NULL)")
             for name in AGGREGATES:
@@ -217,7 +224,7 @@ class SqlHarness:
 
     def empty(self) -> None:
         """Reset the tables to their state after ``install``. Row IDs are not reset."""
-        for engine in self._relay_engines:
+        for engine in self._relay_engines.values():
             engine.dispose()
         self._relay_engines.clear()
         with self.engine.begin() as connection:
@@ -234,8 +241,13 @@ class SqlHarness:
             yield _SqlTransaction(connection)
 
     def store(self, relay_id: str, lease: float) -> Store:
-        self._relay_engines.append(create_own_engine(self.url, pool_size=3))
-        return SqlStore(self._relay_engines[-1], relay_id=relay_id, lease=lease)
+        engine = create_own_engine(self.url, pool_size=3)
+        store = SqlStore(engine, relay_id=relay_id, lease=lease)
+        self._relay_engines[store] = engine
+        return store
+
+    def get_engine(self, store: Store) -> Engine:
+        return self._relay_engines[store]
 
     def cut(self) -> int:
         with self.engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
@@ -292,7 +304,7 @@ class SqlHarness:
             )
 
     def close(self) -> None:
-        for engine in (self.engine, self.writers, *self._relay_engines):
+        for engine in (self.engine, self.writers, *self._relay_engines.values()):
             engine.dispose()
 
 

@@ -51,7 +51,7 @@ class ThreadRelay:
         if detector is not None:
             detector = KillableDetector(detector)
             self._injector.on_death = detector.stop  # The connections of a killed process close.
-        engine = getattr(real_store, "_engine", None)  # None in memory
+        engine = harness.get_engine(real_store)
         create_watcher = None if engine is None else partial(CommitWatcher, engine)
         self._relay = RelayRunner(
             store,

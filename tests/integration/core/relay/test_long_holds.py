@@ -1,6 +1,7 @@
 """Large numbers of held events are parked in bulk, do not delay other keys, and are released in order."""
 
 import resource
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import count as count_up
@@ -87,17 +88,20 @@ def writes_of_relays() -> Iterator[list[str]]:
 
 
 @contextmanager
-def statements(active_relay: object) -> Iterator[list[str]]:
-    """Collect the statements that the relay's store executes inside the block."""
-    engine = active_relay.store._engine  # type: ignore[attr-defined]
+def statements_of_relays() -> Iterator[list[str]]:
+    """Collect the statements that all threads except the test's own execute inside the block."""
+    test_thread = threading.current_thread()
     executed: list[str] = []
 
-    def record(_connection, _cursor, statement, *_) -> None:  # type: ignore[no-untyped-def]
-        executed.append(statement)
+    def record(_connection: object, _cursor: object, statement: str, *_: object) -> None:
+        if threading.current_thread() is not test_thread:
+            executed.append(statement)
 
-    sqlalchemy_event.listen(engine, "before_cursor_execute", record)
-    yield executed
-    sqlalchemy_event.remove(engine, "before_cursor_execute", record)
+    sqlalchemy_event.listen(Engine, "before_cursor_execute", record)
+    try:
+        yield executed
+    finally:
+        sqlalchemy_event.remove(Engine, "before_cursor_execute", record)
 
 
 def test_crash_tracking_needs_no_write_per_event(harness: RelayHarness, broker: MemoryPublisher) -> None:
@@ -105,7 +109,7 @@ def test_crash_tracking_needs_no_write_per_event(harness: RelayHarness, broker: 
     with running_relay(harness.url, broker, batch=500) as active_relay:
         add_events(harness, "warm", 10)
         wait_until(lambda: harness.sent() == 10)
-        with statements(active_relay) as executed:
+        with statements_of_relays() as executed:
             for start in range(0, 5_000, 100):
                 with harness.database.engine.begin() as connection:
                     messages = [event(key=f"k{n}", destination="orders") for n in range(start, start + 100)]
@@ -116,6 +120,7 @@ def test_crash_tracking_needs_no_write_per_event(harness: RelayHarness, broker: 
     writes = [
         sql for sql in executed if not sql.lstrip().upper().startswith(("SELECT", "BEGIN", "COMMIT", "SET", "START"))
     ]
+    assert writes
     print(f"{len(writes)} writing statements for 5,000 events in {calls} batches")
     assert not [sql for sql in writes if "isolated_attempts" in sql and "UPDATE pillarbox_ready" in sql]
     partition_updates = [sql for sql in writes if sql.lstrip().startswith("UPDATE") and "pillarbox_partition" in sql]

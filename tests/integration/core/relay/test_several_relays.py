@@ -79,7 +79,7 @@ def test_relay_without_a_partition_exits_when_the_whole_outbox_is_empty(
     thread.start()
     wait_until(
         lambda: (
-            last._loop.rebalancer.fair_share == 0
+            last.health().details["partitions_entitled"] == 0
             and harness.scalar("SELECT COUNT(*) FROM pillarbox_relay") == PARTITIONS + 1
         )
     )

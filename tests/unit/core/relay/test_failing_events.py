@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from random import Random
+from unittest import mock
 from unittest.mock import patch
 
 import pytest
@@ -16,6 +17,7 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.ordering import publish_one_by_one
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown
 from pillarbox.core.relay import RelaySettings, outages, retries
+from pillarbox.core.relay.run_state import RunState
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.events.message import Message
 from pillarbox.support.config.retry import RetryPolicy
@@ -92,11 +94,13 @@ class Simulation:
             keep_order=self.random.choice([True, False]),
             retry=RetryPolicy(max_attempts=max_attempts),
         )
-        relay = self.relay = RelayRunner(
-            MemoryStore(self.outbox, lease=LEASE), self.publisher, settings, clock=self.clock
-        )
+        store = MemoryStore(self.outbox, lease=LEASE)
+        run_state = RunState(settings, self.clock)
+        with mock.patch("pillarbox.core.relay.runner.RunState", return_value=run_state):
+            relay = self.relay = RelayRunner(store, self.publisher, settings, clock=self.clock)
+
         steps = (1 / self._steps_per_second for seconds in script for _ in range(seconds * self._steps_per_second))
-        relay._run_state.sleep = lambda _: self.clock.advance(step) if (step := next(steps, 0)) else relay.stop()
+        run_state.sleep = lambda _: self.clock.advance(step) if (step := next(steps, 0)) else relay.stop()
         relay.run(outage_timeout=LEASE)  # With this argument, the relay raises the script's errors.
 
     def _answer(self, published: Message) -> Outcome | None:

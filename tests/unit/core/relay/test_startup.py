@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+from weakref import WeakSet
 
 import pytest
 
@@ -54,10 +55,16 @@ def test_repeated_message_is_logged_once_a_minute_with_the_suppressed_count() ->
 
 
 def test_rate_limiter_tracks_a_bounded_number_of_subjects() -> None:
+    class Subject:
+        pass
+
     limiter = LogRateLimiter()
-    for number in range(3 * MAX_LOG_SUBJECTS):
-        assert limiter.allow(number, 1.0) == 0
-    assert len(limiter._subjects) <= MAX_LOG_SUBJECTS
+    in_memory = WeakSet[Subject]()
+    for _ in range(3 * MAX_LOG_SUBJECTS):
+        subject = Subject()
+        in_memory.add(subject)
+        assert limiter.allow(subject, 1.0) == 0
+    assert len(in_memory) <= MAX_LOG_SUBJECTS
 
 
 def test_missing_exchange_is_logged_once_and_not_for_each_event(caplog: pytest.LogCaptureFixture) -> None:

@@ -9,13 +9,17 @@ import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.consumer.handlers.handler_timeout import ThreadInterrupter
+from pillarbox.core.relay.run_state import RunState
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox_lab.memory_store.store import MemoryOutbox, MemoryStore
+from tests.support.instances import record_instances
 
 
 @pytest.mark.parametrize("line", range(0, 40, 4))
-def test_stop_does_not_wait_for_the_pause_that_it_interrupts(line: int) -> None:
+def test_stop_does_not_wait_for_the_pause_that_it_interrupts(line: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    run_states = record_instances(monkeypatch, RunState)
     relay = RelayRunner(MemoryStore(MemoryOutbox(), relay_id="relay-1", lease=60.0), MemoryPublisher())
+    (run_state,) = run_states
     lines = itertools.count()
 
     def interrupt(*_: object) -> Any:
@@ -27,7 +31,7 @@ def test_stop_does_not_wait_for_the_pause_that_it_interrupts(line: int) -> None:
         # On Python 3.11, tracing hangs while an interrupt is pending, such as one left by an earlier test.
         ThreadInterrupter(lambda: None).cancel_pending()
         sys.settrace(interrupt)
-        relay._run_state.sleep(0.01)
+        run_state.sleep(0.01)
         sys.settrace(None)
 
     thread = threading.Thread(target=pause, daemon=True)
