@@ -48,15 +48,17 @@ APPLICATION = """
 IDLE_APPLICATION = """
     from gevent import monkey; monkey.patch_all()
     import sys
+    from unittest.mock import Mock
     import gevent
     from pillarbox import install, relay_for
     from pillarbox.brokers.memory.publisher import MemoryPublisher
     from pillarbox.db.connections.engines import create_own_engine
     from pillarbox.core.relay.sql import wakeup
 
+    wakeup.create_detector = Mock(wraps=wakeup.create_detector)
     install(create_own_engine(sys.argv[1]), ["outbox"])
     with relay_for(sys.argv[1], MemoryPublisher()).running():
-        while not wakeup._connected_watchers:
+        while not wakeup.create_detector.called:
             gevent.sleep(0.01)
         for _ in range(20):
             gevent.sleep(0.01)

@@ -32,10 +32,10 @@ def test_failed_producer_is_replaced_and_its_messages_are_resent_in_order(
         for _ in range(20):
             assert set(map(type, publisher.publish(messages(destination, 10)))) == {Confirmed}
         truncate_log(proxied_kafka, destination.name)
-        before = publisher._client.producer("gapless")
+        before = publisher.clients.producer("gapless")
         sent = messages(destination, 300, keys=3)
         resend(publisher.publish, sent)
-        assert publisher._client.producer("gapless") is not before
+        assert publisher.clients.producer("gapless") is not before
     ids = {item.event_id for item in sent}
     arrived = [item for item in records(proxied_kafka, destination.name) if item.headers["id"] in ids]
     assert_delivered_in_order(sent, arrived)

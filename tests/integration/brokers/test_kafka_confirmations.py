@@ -68,7 +68,7 @@ def test_message_is_not_lost_if_the_leader_moves_during_the_isolated_producers_f
         offenders = [message(topic)._replace(key=None) for _ in range(2)]
 
     with closing(open_kafka(f"{proxy.url}?{LONG_TIMEOUTS}", timeout=FOREVER)) as publisher:
-        change = LeaderChange(kafka.admin, topic, when=lambda: "isolated" in publisher._client._producers)
+        change = LeaderChange(kafka.admin, topic, when=lambda: "isolated" in publisher.clients.kinds_in_use)
         proxy.on_produce = change
         outcomes = publisher.publish([*offenders, *valid])
 

@@ -4,8 +4,11 @@ import threading
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from unittest import mock
 
 import pytest
+from pika.adapters.select_connection import IOLoop
+from pika.channel import Channel
 from sqlalchemy import make_url
 
 from pillarbox.brokers.publishing import Confirmed, Outcome, Publisher, Rejected, Unavailable, Unknown
@@ -16,8 +19,10 @@ from pillarbox.events.message import Message
 from pillarbox_lab.brokers import make_publisher, open_publisher
 from pillarbox_lab.conformance.publisher_harness import message, messages
 from services.waiting import wait_until
+from tests.support.instances import record_instances
 from tests.support.servers.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker
 from tests.support.servers.rabbitmq_management import Management
+from tests.support.threads import NewThreads
 
 
 @pytest.fixture
@@ -65,15 +70,16 @@ def test_an_idle_connection_stays_alive_by_heartbeats(broker: RabbitBroker) -> N
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_a_connection_thread_that_dies_is_replaced(broker: RabbitBroker) -> None:
-    publisher = make_publisher(broker.url, timeout=5)
-    assert isinstance(publisher, RabbitPublisher)
-    with closing(publisher):
+def test_a_connection_thread_that_dies_is_replaced(broker: RabbitBroker, monkeypatch: pytest.MonkeyPatch) -> None:
+    io_loops = record_instances(monkeypatch, IOLoop)
+    connection_thread = NewThreads("pillarbox-rabbitmq")
+    with closing(make_publisher(broker.url, timeout=5)) as publisher:
         assert publisher.publish([message(QUEUE)]) == [Confirmed()]
-        session = publisher._session
-        assert session is not None
-        session._ioloop.add_callback_threadsafe(lambda: 1 / 0)
-        wait_until(lambda: not session.alive)
+        assert connection_thread.count() == 1
+
+        (io_loop,) = io_loops
+        io_loop.add_callback_threadsafe(lambda: 1 / 0)
+        connection_thread.wait_until_ended()
         assert publisher.publish([message(QUEUE)]) == [Confirmed()]
 
 
@@ -186,9 +192,10 @@ def test_channel_is_replaced_only_after_a_rejection(broker: RabbitBroker) -> Non
     with closing(RabbitPublisher.from_url(broker.url, timeout=5)) as publisher:
 
         def publish(count: int) -> object:
-            publisher.publish(messages(Exchange("", "full"), count))
-            assert publisher._session is not None
-            return publisher._session._channels[""]._channel
+            """Return the channel on which the last message was sent."""
+            with mock.patch.object(Channel, "basic_publish", autospec=True, side_effect=Channel.basic_publish) as send:
+                publisher.publish(messages(Exchange("", "full"), count))
+            return send.call_args.args[0]
 
         refused = publish(20)
         broker.bodies("full")

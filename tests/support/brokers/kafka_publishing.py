@@ -6,14 +6,41 @@ from collections.abc import Callable
 from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
+from pillarbox.brokers.kafka.client import KafkaClients, ProducerKind, TrackedProducer
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
+from pillarbox.brokers.kafka.url import KafkaUrl
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.events.destination import Destination, Topic
 from pillarbox_lab.brokers import make_publisher
 from pillarbox_lab.conformance.publisher_harness import Arrived
 from services.access import bootstrap_of, unique
 
-OpenKafka = Callable[..., KafkaPublisher]
+
+class ObservedClients(KafkaClients):
+    """``kinds_in_use`` has the kinds of the producers that were created and not discarded."""
+
+    def __init__(self, url: KafkaUrl) -> None:
+        super().__init__(url)
+        self.kinds_in_use: set[ProducerKind] = set()
+
+    def producer(self, kind: ProducerKind = "metadata") -> TrackedProducer:
+        self.kinds_in_use.add(kind)
+        return super().producer(kind)
+
+    def discard(self, kind: ProducerKind) -> None:
+        self.kinds_in_use.discard(kind)
+        super().discard(kind)
+
+
+class ObservedPublisher(KafkaPublisher):
+    """A publisher whose ``clients`` a test can inspect."""
+
+    def __init__(self, url: KafkaUrl, *, timeout: float) -> None:
+        self.clients = ObservedClients(url)
+        super().__init__(url, timeout=timeout, client=self.clients)
+
+
+OpenKafka = Callable[..., ObservedPublisher]
 
 
 class Kafka:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 from typing import Any
+from unittest import mock
 
 import pytest
 from confluent_kafka import KafkaError
 
+from pillarbox.brokers.kafka.client import KafkaClients
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.publishing import Confirmed, InFlightBatch, Outcome, Rejected, Unknown, Withheld
@@ -70,6 +72,12 @@ class Harness:
 
     def begin(self, *batches: list[Message]) -> list[InFlightBatch]:
         return [self.publisher.begin(batch) for batch in batches]
+
+    def register_first_producer(self) -> dict[str, Any]:
+        """Let the real `KafkaClients` create the first producer, and return the configuration that it passes."""
+        with mock.patch("pillarbox.brokers.kafka.client.TrackedProducer", return_value=self.first) as create:
+            KafkaClients.producer(self.client, "gapless")
+        return create.call_args.args[0]
 
 
 def wait_for(wait: InFlightBatch) -> list[Outcome]:
@@ -204,7 +212,8 @@ def test_nothing_is_produced_early_after_a_failed_batch() -> None:
 def test_nothing_is_produced_early_while_the_client_reports_errors() -> None:
     harness = Harness(PausableProducer())
     (first_batch,) = harness.begin(batches()[0])
-    harness.client._errors[KafkaError._TRANSPORT] = "broker 1 is unreachable"
+    report_error = harness.register_first_producer()["error_cb"]
+    report_error(KafkaError(KafkaError._TRANSPORT, "broker 1 is unreachable"))
     (second_batch,) = harness.begin(batches()[1])
     assert len(harness.first.produced) == 6
     harness.first.responds = True
@@ -222,7 +231,7 @@ def test_unresponsive_producer_ends_each_batch_at_its_deadline() -> None:
 def test_closing_purges_all_queued_messages() -> None:
     """The client has no message timeout, so it would keep retrying after another relay has sent later messages."""
     harness = Harness(PausableProducer())
-    harness.client._producers["gapless"] = harness.first  # type: ignore[assignment]
+    harness.register_first_producer()
     first_batch, second_batch = harness.begin(*batches())
     harness.publisher.close()
     assert not harness.first.queue

@@ -4,6 +4,7 @@ import ssl
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from hypothesis import given
@@ -148,9 +149,11 @@ def test_an_amqp_URL_is_read_as_rabbitmq_does() -> None:
     ("url", "seconds"), [("amqp://u:p,w@h/a,b?allow_delivery_limit=x,y,z", 4), ("amqp://h1,h2,h3,h4", 1)]
 )
 def test_the_amqp_publisher_divides_its_connect_timeout_among_the_hosts_only(url: str, seconds: float) -> None:
-    publisher = RabbitPublisher.from_url(url, timeout=8)
+    with mock.patch.object(RabbitPublisher, "__init__", return_value=None) as initialize:
+        RabbitPublisher.from_url(url, timeout=8)
 
-    assert {node.socket_timeout for node in publisher._url.nodes} == {seconds}
+    (parsed_url,) = initialize.call_args.args
+    assert {node.socket_timeout for node in parsed_url.nodes} == {seconds}
 
 
 def test_amqps_verifies_the_server_by_default() -> None:
