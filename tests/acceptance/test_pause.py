@@ -9,13 +9,14 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from sqlalchemy import Connection, Table, make_url, select, text, update
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from pillarbox import Consumer, Received
-from pillarbox.core.consumer.running.heartbeat import _Sender
+from pillarbox.core.consumer.running import heartbeat
 from pillarbox.core.inbox import heartbeats, pauses
 from pillarbox.db.queries.audit_log import delete_old_entries
 from pillarbox.db.schema import inbox_audit, inbox_consumer
@@ -173,7 +174,8 @@ def test_a_starting_process_waits_until_it_has_read_the_pause_itself(
         raise DatabaseUnavailableError("The connection was lost.")
 
     monkeypatch.setattr(pauses, "read_open", fail_once)
-    monkeypatch.setattr(_Sender, "_watch_inbox", lambda *_: None)  # The heartbeat thread is late.
+    # The heartbeat thread must not find the pause in place of the starting consumer.
+    monkeypatch.setattr(heartbeat, "find_holds_and_pauses", mock.Mock(side_effect=TimeoutError))
     consumer = service.harness.recording_consumer("stock")
     thread = threading.Thread(target=consumer.run)
     thread.start()

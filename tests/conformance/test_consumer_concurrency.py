@@ -4,6 +4,7 @@ import asyncio
 import json
 import threading
 from collections.abc import Iterator
+from contextlib import nullcontext
 from unittest.mock import patch
 
 import pytest
@@ -124,7 +125,7 @@ def test_copies_that_overlap_after_a_lost_lease_do_not_repeat_a_manual_effect(
 
     for consumer in (first, second):
         consumer.on("thing.happened")(handle)
-    monkeypatch.setattr(LeaseRenewer, "_main", lambda _: None)  # as if the process were frozen
+    monkeypatch.setattr(LeaseRenewer, "running", lambda _: nullcontext())  # as if the process were frozen
     harness.send(harness.message())
     with first.start() as running:
         running.wait_until(lambda: charges, WAIT)

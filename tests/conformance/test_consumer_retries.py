@@ -15,6 +15,7 @@ from sqlalchemy.orm import Session
 from pillarbox import Consumer, Received, RetryPolicy, install
 from pillarbox.core.consumer.background import BackgroundConsumers
 from pillarbox.core.consumer.consumer import runtime_of
+from pillarbox.core.consumer.running.loop import ConsumerLoop
 from pillarbox.core.inbox.parking import hash_key
 from pillarbox.db.schema import inbox_hold, inbox_parked
 from pillarbox.errors import RetryLaterError
@@ -25,6 +26,7 @@ from tests.support.brokers.kafka import KafkaBroker
 from tests.support.brokers.memory import InMemoryBroker
 from tests.support.brokers.rabbitmq import RabbitBroker
 from tests.support.consumer.shared_database import shared_database
+from tests.support.instances import record_instances
 from tests.support.plugins.matrix import MAIN_DATABASES
 
 TYPE = "thing.happened"
@@ -230,15 +232,17 @@ class RetryTimes:
             recovered.set()
             running.wait_until(lambda: consumer.stats.applied == 3, WAIT)
 
-    def test_until_empty_tries_a_failing_event_once_in_each_run(self, harness: ConsumerHarness) -> None:
+    def test_until_empty_tries_a_failing_event_once_in_each_run(
+        self, harness: ConsumerHarness, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         service = Service(0)
         consumer = service.register(harness.consumer(retry=RetryPolicy(base=0.001, cap=0.001)))
-        runtime = runtime_of(consumer)
-        config = replace(runtime.load_config(), until_empty=True)
+        loops = record_instances(monkeypatch, ConsumerLoop)
+        config = replace(runtime_of(consumer).load_config(), until_empty=True)
         send(harness, 1)
         for run in (1, 2):
             with BackgroundConsumers([consumer], lambda _: config).running():
-                wait_until(lambda: consumer.stats.retried >= run and runtime._loop and runtime._loop.is_idle())  # noqa: B023
+                wait_until(lambda: consumer.stats.retried >= run and len(loops) == run and loops[-1].is_idle())  # noqa: B023
             assert service.calls[0] == run
 
 

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from typing import Any
+from unittest import mock
 from uuid import uuid4
 
 import pytest
@@ -18,13 +19,15 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from pillarbox.brokers import Confirmed
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.kafka import topics as topic_ids
-from pillarbox.brokers.kafka.source import KafkaSource
+from pillarbox.brokers.kafka.offsets import PartitionTracker
+from pillarbox.brokers.kafka.source import KafkaSource, MessageBuffer
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError
 from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.source_harness import SourceHarness
 from services.waiting import wait_until
 from tests.support.brokers.kafka import Kafka
 from tests.support.deadlines import FOREVER
+from tests.support.instances import record_instances
 from tests.support.plugins.services_fixtures import MakeTopic
 from tests.support.servers.kafka_broker import KafkaBroker
 
@@ -177,8 +180,11 @@ def test_unacknowledged_messages_of_a_killed_member_are_redelivered_to_another(g
 
 
 @pytest.mark.long
-def test_a_static_member_that_restarts_moves_no_partition(group: Group, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_static_member_that_restarts_moves_no_partition(
+    group: Group, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     caplog.set_level(logging.INFO, "pillarbox.brokers.kafka")
+    trackers = record_instances(monkeypatch, PartitionTracker)  # one for each member, in the order of their creation
     group.send(2)
     with group.member(instance_id="a") as first, group.member(instance_id="b") as second:
         received = fetch(
@@ -187,10 +193,10 @@ def test_a_static_member_that_restarts_moves_no_partition(group: Group, caplog: 
         )
         fetch(
             [first, second],
-            lambda _: len(first._partitions.assignment) + len(second._partitions.assignment) == PARTITIONS,
+            lambda _: sum(len(tracker.assignment) for tracker in trackers) == PARTITIONS,
         )
         first.poll(0.5, 0)
-        assignment = set(first._partitions.assignment)
+        assignment = set(trackers[0].assignment)
         first.acknowledge([message for message in received[0] if first.owns(message)])
         first.close()
         caplog.clear()
@@ -198,7 +204,7 @@ def test_a_static_member_that_restarts_moves_no_partition(group: Group, caplog: 
             group.send(1)
             fetch(
                 [restarted, second],
-                lambda received: set(restarted._partitions.assignment) == assignment and all(received),
+                lambda received: set(trackers[-1].assignment) == assignment and all(received),
             )
             log_lines = [record.getMessage() for record in caplog.records]
         assert [text for text in log_lines if "revoked partitions" in text] == []
@@ -207,11 +213,15 @@ def test_a_static_member_that_restarts_moves_no_partition(group: Group, caplog: 
 
 _CRASH_ON_REVOKE_SCRIPT = """
 import os, sys
+from unittest.mock import patch
+from pillarbox.brokers.kafka.offsets import OffsetCommits, PartitionTracker
 from pillarbox.brokers.kafka.source import KafkaSource
-source = KafkaSource(sys.argv[1], sys.argv[2], [sys.argv[3]], instance_id="a")
-source._on_revoke = lambda *_: os._exit(9)
+partitions = PartitionTracker()
+with patch("pillarbox.brokers.kafka.source.PartitionTracker", return_value=partitions):
+    source = KafkaSource(sys.argv[1], sys.argv[2], [sys.argv[3]], instance_id="a")
+OffsetCommits.revoked = lambda *_: os._exit(9)
 source.open()
-while len(source._partitions.assignment) < 6:
+while len(partitions.assignment) < 6:
     source.poll(0.1, 100)
 print("has all", flush=True)
 while True:
@@ -325,16 +335,18 @@ def test_prefetching_is_limited_by_count_and_by_size(group: Group) -> None:
     for option in ({"prefetch": 0}, {"prefetch_bytes": 0}):
         with pytest.raises(InvalidConsumerError, match="prefetch"):
             KafkaSource(group.broker.url, "c", ["t"], **option)  # type: ignore[arg-type]
+    size = 900_000
     for _ in range(40):
-        group.producer.produce(group.topic, bytes(900_000), partition=0)
+        group.producer.produce(group.topic, bytes(size), partition=0)
     assert group.producer.flush(30) == 0
-    with group.member(prefetch_bytes=2 * 1024 * 1024) as member:
-        deadline = time.monotonic() + 60
-        while time.monotonic() < deadline and member._buffered._bytes < 16 * 1024 * 1024:
-            member.poll(0.2, 0)
+    with (
+        mock.patch.object(MessageBuffer, "add", autospec=True, side_effect=MessageBuffer.add) as add_to_buffer,
+        group.member(prefetch_bytes=2 * 1024 * 1024) as member,
+    ):
+        wait_until(lambda: member.poll(0.2, 0) or add_to_buffer.call_count * size >= 16 * 1024 * 1024)
         for _ in range(5):
             member.poll(0.1, 0)
-        assert 15 * 1024 * 1024 <= member._buffered._bytes <= 18 * 1024 * 1024
+        assert 15 * 1024 * 1024 <= add_to_buffer.call_count * size <= 18 * 1024 * 1024
         (received,) = fetch([member], lambda received: len(received[0]) == 40)
         assert [message.position.offset for message in received] == list(range(40))
 

@@ -2,7 +2,7 @@
 
 import re
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -83,19 +83,25 @@ def test_an_idle_consumer_sends_fewer_than_50_000_commands_a_day(
         assert send(harness, 1) == ids(fetch(member, 1))
 
 
-def test_an_idle_member_is_woken_when_another_one_joins_or_leaves(harness: SourceHarness) -> None:
+def test_an_idle_member_is_woken_when_another_one_joins_or_leaves(harness: SourceHarness, server: OwnRedis) -> None:
     first, second = (RedisSource(str(harness.under_test.broker), "c", [harness.source], **STEADY) for _ in range(2))
 
     def count_partitions() -> list[int]:
-        return [member.poll(0.01, 10) or len(member._streams[0].partitions) for member in members]
+        assert not any(member.poll(0.01, 10) for member in members)
+        state = server.client.hgetall(group_state_key(harness.source, "c"))
+        owners = Counter(owner for name, owner in state.items() if name.startswith(b"partition-"))
+        return list(owners.values())
+
+    def are_all_waiting() -> bool:
+        return server.client.info("clients")["blocked_clients"] == len(members)
 
     with closing(first), closing(second):
         members = [first]
         first.open()
-        wait_until(lambda: count_partitions() == [16] and first._wait_ends_at)
+        wait_until(lambda: count_partitions() == [16] and are_all_waiting())
         second.open()
         members.append(second)
-        wait_until(lambda: count_partitions() == [8, 8] and first._wait_ends_at)
+        wait_until(lambda: count_partitions() == [8, 8] and are_all_waiting())
         members.pop().close()
         wait_until(lambda: count_partitions() == [16])
 

@@ -2,7 +2,6 @@
 
 import threading
 from collections.abc import Iterator
-from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -153,11 +152,12 @@ def test_offer_from_before_the_backlog_does_not_count(
     def find_offers(seconds_behind: float) -> set[str]:
         context = create_context()
         monkeypatch.setattr(context, "loop_state", lambda: LoopState(0.0, [], seconds_behind=seconds_behind))
-        entry = heartbeat._Entry(context, offers_workers=True)
-        entry.sampler.sample(0.0)
+        monkeypatch.setattr(context, "database_for_probe", lambda: harness.database)
+        context.offered_sources = not_read_yet = {"not read yet"}
 
-        with closing(heartbeat._Sender(harness.database)) as sender:
-            return sender._find_offered_sources(entry)
+        with heartbeat.send_heartbeats(context, offers_workers=True):
+            wait_until(lambda: context.offered_sources != not_read_yet)
+            return context.offered_sources
 
     assert find_offers(seconds_behind=900) == {"orders"}
     assert find_offers(seconds_behind=200) == set()

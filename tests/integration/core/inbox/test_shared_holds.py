@@ -2,6 +2,8 @@
 
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from types import SimpleNamespace
+from unittest import mock
 from uuid import uuid4
 
 import pytest
@@ -36,6 +38,19 @@ def connection(database: Engine) -> Iterator[Connection]:
 def park(connection: Connection, keys: Iterable[int], failure: Failure | None = None, *, shared: bool = True) -> None:
     events = [NewEvent(key, uuid4().hex, "orders", "", "k", {}, b"", failure) for key in keys]
     parking.park(connection, "stock", events, is_shared=shared)
+
+
+def choose_holds(connection: Connection, harness: QueueHarness, *, limit: int) -> list[int]:
+    """Run one search, and return the holds that the process tries to claim. It gets none of them."""
+    claimer = HoldClaimer(harness.context, CLAIMANT, harness.queue, DatabaseOutage("stock", harness.clock.monotonic))
+    inbox = SimpleNamespace(read=lambda work: work(connection), write=lambda work: work(connection))
+    limits = {ClaimKind.HELD: limit, ClaimKind.RETRY: 2}
+    with (
+        mock.patch.object(harness.work.budget, "begin_search", return_value=limits),
+        mock.patch.object(Claimant, "claim", return_value=[]) as claim,
+    ):
+        claimer.claim_due_holds(inbox)
+    return claim.call_args.kwargs["hashes"] if claim.called else []
 
 
 def test_later_events_of_shared_keys_count_up_to_a_limit_for_each_key(connection: Connection) -> None:
@@ -82,9 +97,7 @@ def test_only_processes_that_share_choose_different_holds_among_the_oldest(
 ) -> None:
     park(connection, range(60))
     park(connection, range(60, 120))
-    harness = QueueHarness(scheme=scheme)
-    claimer = HoldClaimer(harness.context, CLAIMANT, harness.queue, DatabaseOutage("stock", harness.clock.monotonic))
-    choices = [claimer._find_due(connection, {ClaimKind.HELD: 5, ClaimKind.RETRY: 2}, set()) for _ in range(10)]
+    choices = [choose_holds(connection, QueueHarness(scheme=scheme), limit=5) for _ in range(10)]
     assert {len(hashes) for hashes in choices} == {5}
     assert (len(chosen := set().union(*choices)) > 10) == shares
     assert max(chosen) < 60
@@ -99,8 +112,7 @@ def test_process_claims_ahead_only_if_no_process_has_taken_many_due_holds(
         f"UPDATE pillarbox_inbox_hold SET due_at = {dialect_of(connection).now_plus(f'{-overdue}')}"
     )
     harness = QueueHarness(scheme="amqp")
-    claimer = HoldClaimer(harness.context, CLAIMANT, harness.queue, DatabaseOutage("stock", harness.clock.monotonic))
-    claimer._find_due(connection, {ClaimKind.HELD: 5, ClaimKind.RETRY: 2}, set())
+    choose_holds(connection, harness, limit=5)
     assert harness.work.budget.count_unused(ClaimKind.HELD, harness.clock.monotonic()) == claims
 
 
@@ -111,9 +123,8 @@ def test_first_search_that_finds_shared_holds_leaves_workers_for_the_own_events(
     park(connection, range(20), shared=shared)
     harness = QueueHarness(scheme="amqp")
     harness.put(*"abc")
-    claimer = HoldClaimer(harness.context, CLAIMANT, harness.queue, DatabaseOutage("stock", harness.clock.monotonic))
 
-    assert len(claimer._find_due(connection, {ClaimKind.HELD: 8, ClaimKind.RETRY: 2}, set())) == claims
+    assert len(choose_holds(connection, harness, limit=8)) == claims
 
 
 def test_only_recent_offers_of_the_consumers_other_processes_count(connection: Connection) -> None:
