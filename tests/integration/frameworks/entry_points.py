@@ -16,11 +16,11 @@ import django
 from django.conf import settings
 from django.core.management import call_command
 
-from pillarbox import Consumer, ConsumerSettings, Pillarbox, Relay, RelaySettings, RetryPolicy, relay_for, sqlite_engine
+from pillarbox import Consumer, ConsumerSettings, Pillarbox, RelaySettings, RetryPolicy, relay_for, sqlite_engine
 from pillarbox.cli import main
 from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.core.consumer.runtime import ConsumerRuntime
-from pillarbox.support.config import Config
+from pillarbox.core.relay import runner
 from pillarbox.wiring import relays
 
 URL = "sqlite:///shop.db"
@@ -69,17 +69,15 @@ def run_in_django() -> None:
 
 
 def relay_settings_of(start: Callable[[], object]) -> dict[str, Any]:
-    found: dict[str, Any] = {}
-    create_relay = relays._create_relay
-
-    def record(config: Config, *arguments: Any, **options: Any) -> Relay:
-        relay = create_relay(config, *arguments, **options)
-        found.update(config.model_dump(exclude={"database"}), relay=relay.settings.model_dump())
-        return relay
-
-    with mock.patch.object(relays, "_create_relay", record):
+    with (
+        mock.patch.object(relays, "create_pruner", wraps=relays.create_pruner) as create_pruner,
+        mock.patch.object(runner, "RelayRunner", wraps=runner.RelayRunner) as create_runner,
+    ):
         start()
-    return found
+
+    config, *_ = create_pruner.call_args.args
+    _store, _publisher, relay_settings = create_runner.call_args.args
+    return config.model_dump(exclude={"database"}) | {"relay": relay_settings.model_dump()}
 
 
 def file_setting_of(start: Callable[[], object]) -> object:

@@ -57,13 +57,17 @@ def test_test_databases_are_created_cloned_for_parallel_runs_and_dropped(databas
 @pytest.mark.matrix("once")
 def test_manage_py_test_starts_no_relay(parallel: str, tmp_path: Path) -> None:
     (tmp_path / "test_no_relay.py").write_text(
+        "import threading\n"
+        "from unittest.mock import patch\n"
         "from django.core.handlers.wsgi import WSGIHandler\n"
         "from django.test import SimpleTestCase\n"
         "from pillarbox.frameworks.django import relays\n"
         "class First(SimpleTestCase):\n"
         "    def test_it(self):\n"
-        "        relays.start_on_request(WSGIHandler)\n"
-        "        assert [worker.relays for worker in relays._relays_by_pid.values()] == [{}]\n"
+        "        with patch.object(relays, 'start', wraps=relays.start) as start:\n"
+        "            relays.start_on_request(WSGIHandler)\n"
+        "        assert start.called\n"
+        "        assert 'pillarbox-relay' not in [thread.name for thread in threading.enumerate()]\n"
         "class Second(First): pass\n"
     )
     project = Project(tmp_path, "sqlite:///:memory:", RUN_RELAY=True)
@@ -73,14 +77,17 @@ def test_manage_py_test_starts_no_relay(parallel: str, tmp_path: Path) -> None:
 @pytest.mark.long
 def test_the_fixture_works_with_pytest_django_and_without_migrations(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(
+        "import threading\n"
+        "from unittest.mock import patch\n"
         "from shop.consumers import stock\n"
         "from pillarbox.frameworks.django import relays\n"
         "def test_it(db, client, pillarbox_outbox):\n"
-        "    client.post('/orders', {'total': 1})\n"
-        "    assert pillarbox_outbox.deliver_to(stock).applied == 1\n"
-        "    assert not relays._relays_by_pid\n"
+        "    with patch.object(relays, 'start') as start:\n"
+        "        client.post('/orders', {'total': 1})\n"
+        "        assert pillarbox_outbox.deliver_to(stock).applied == 1\n"
+        "    assert not start.called\n"
         "    relays.start()  # as a live server's first request does\n"
-        "    assert [worker.relays for worker in relays._relays_by_pid.values()] == [{}]\n"
+        "    assert 'pillarbox-relay' not in [thread.name for thread in threading.enumerate()]\n"
     )
     assert "1 passed" in Project(tmp_path, "sqlite:///:memory:", RUN_RELAY=True).run("-m", "pytest", "--no-migrations")
 

@@ -52,9 +52,10 @@ class Half:
     receiver: Part
     topic: str = "orders"
 
-    def _settings(self) -> dict[str, Any]:
-        """Return the settings as a `Pillarbox` object does, for the dashboard."""
+    def build_settings(self) -> dict[str, Any]:
         return {"database": self.setting, "broker": self.shop.broker, "table_prefix": self.shop.table_prefix}
+
+    _settings = build_settings  # The dashboard reads the settings of a `Pillarbox` object with this method.
 
 
 @dataclass(frozen=True)
@@ -190,7 +191,7 @@ def _write_settings(halves: list[Half], folder: Path, patch: pytest.MonkeyPatch)
 
     lines = []
     for half in halves:
-        settings = half._settings()
+        settings = half.build_settings()
         if isinstance(half.setting, Engine):
             setattr(engines, half.name, half.setting)
             settings["database"] = f"tenant_engines:{half.name}"

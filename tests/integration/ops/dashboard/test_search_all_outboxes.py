@@ -76,7 +76,7 @@ def test_find_in_one_service_says_that_it_omits_the_other(inline: Inline, databa
 def test_a_search_asks_each_inbox_once(dashboard: DashboardHarness, inline: Inline, databases: dict[str, str]) -> None:
     configure(inline, databases)
 
-    with patch.object(consumer_states, "_read_rows", wraps=consumer_states._read_rows) as look_up:
+    with patch.object(consumer_states, "select_failed_states", wraps=consumer_states.select_failed_states) as look_up:
         run_find(inline)
         by_command = look_up.call_count
         look_up.reset_mock()
