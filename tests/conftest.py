@@ -41,7 +41,7 @@ def _reuse_pymysql_tls_context() -> None:
     """Without TLS options, PyMySQL loads all CA certificates for each connection, and then verifies nothing."""
     if create := getattr(pymysql.Connection, "_create_ssl_ctx", None):
         get_default = cache(lambda: create(None, {}))
-        pymysql.Connection._create_ssl_ctx = lambda self, options: create(self, options) if options else get_default()
+        pymysql.Connection._create_ssl_ctx = lambda self, options: create(self, options) if options else get_default()  # noqa: SLF001 - PyMySQL has no setting for this
 
 
 def pytest_collection_finish() -> None:

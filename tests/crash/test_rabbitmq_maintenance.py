@@ -37,8 +37,9 @@ def return_messages(url: str, *, count: int, times: int) -> None:
             channel.basic_qos(prefetch_count=count)
             deliveries = channel.consume("stock.orders", inactivity_timeout=30)
             assert all(next(deliveries)[0] for _ in range(count))
-            channel._impl._consumers.clear()  # Otherwise pika unsubscribes first, which Pillarbox does not.
-            channel._consumer_infos.clear()
+            # Without this, pika unsubscribes first, which Pillarbox does not.
+            channel._impl._consumers.clear()  # noqa: SLF001 - pika has no option for it
+            channel._consumer_infos.clear()  # noqa: SLF001 - pika has no option for it
 
 
 def test_a_process_that_starts_while_a_node_is_frozen_handles_every_event(cli: Cli, postgres_url: str) -> None:

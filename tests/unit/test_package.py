@@ -9,7 +9,8 @@ import pillarbox
 def test_every_public_name_can_be_imported() -> None:
     for name in pillarbox.__all__:
         assert getattr(pillarbox, name) is not None
-    assert set(pillarbox.__all__) == {name for names in pillarbox._NAMES_BY_MODULE.values() for name in names}
+    names_by_module = pillarbox._NAMES_BY_MODULE  # noqa: SLF001 - nothing else lists a name that __all__ lacks
+    assert set(pillarbox.__all__) == {name for names in names_by_module.values() for name in names}
 
 
 def test_importing_the_package_loads_no_database_and_no_broker_client() -> None:

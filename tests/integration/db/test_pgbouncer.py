@@ -117,7 +117,7 @@ def test_an_async_consumer_works_behind_a_pooler(pooled_url: str, tmp_path: Path
 @pytest.mark.parametrize("pooled_url", [REFUSES_OPTIONS], indirect=True, ids=["refuses-options"])
 def test_a_prepared_statement_conflict_names_the_pooler_as_the_cause(pooled_url: str) -> None:
     # asyncpg numbers its prepared statements with one counter per process, which earlier tests have advanced.
-    first = asyncpg.connection._uid
+    first = asyncpg.connection._uid  # noqa: SLF001 - asyncpg does not expose the counter
     engine = client_engine(pooled_url)
     with engine.begin() as connection:
         connection.exec_driver_sql(

@@ -60,7 +60,7 @@ class Management:
 
     def close_connections(self, *, but: pika.BlockingConnection, seconds: float = 15) -> int:
         """Wait until the virtual host has connections other than ``but``, close them, and return their number."""
-        own_port = but._impl._transport._sock.getsockname()[1]
+        own_port = but._impl._transport._sock.getsockname()[1]  # noqa: SLF001 - pika does not expose its socket
         deadline = time.monotonic() + seconds
         while True:
             listed = [

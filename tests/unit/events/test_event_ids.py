@@ -32,7 +32,7 @@ def test_ids_increase_when_the_clock_goes_back_and_when_the_counter_overflows(mo
     first = source.new()
     monkeypatch.setattr(ids.time, "time_ns", lambda: 1_000_000)
     second = source.new()
-    source._counter = (1 << 74) - 1
+    source._counter = (1 << 74) - 1  # noqa: SLF001 - a real overflow takes at least 2**65 calls
     third = source.new()
     assert first < second < third
     assert third.int >> 80 == (second.int >> 80) + 1

@@ -83,7 +83,7 @@ def recording_statements(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[tuple
     wait_for_removals()  # The statements that drop the previous test's database must not be recorded.
     with monkeypatch.context() as patch:
         patch.setattr(psycopg.Cursor, "execute", recorded(psycopg.Cursor.execute))
-        patch.setattr(psycopg.Connection, "_exec_command", recorded(psycopg.Connection._exec_command))
+        patch.setattr(psycopg.Connection, "_exec_command", recorded(psycopg.Connection._exec_command))  # noqa: SLF001 - psycopg has no hook for BEGIN and COMMIT
         yield statements
 
 

@@ -55,7 +55,7 @@ class Cluster(NamedTuple):
                     target.execute(table.insert(), [dict(row) for row in rows])
             if target.dialect.name == "postgresql":
                 target.execute(text("SELECT setval(pg_get_serial_sequence('pillarbox_event', 'id'), 1000)"))
-        self.name._target = ("127.0.0.1", self.new.url.port or 0)
+        self.name._target = ("127.0.0.1", self.new.url.port or 0)  # noqa: SLF001 - FaultProxy cannot redirect
 
 
 @pytest.fixture

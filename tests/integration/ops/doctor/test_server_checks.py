@@ -88,7 +88,7 @@ def test_unsafe_mysql_settings_are_detected_and_fixed(monkeypatch: pytest.Monkey
         end = commits.binlog_end(reader)
         reader.exec_driver_sql("SET @source_binlog_checksum = @@binlog_checksum")
         request = struct.pack("<IHI", end.offset, 0, 99) + end.file.encode()
-        reader.connection.driver_connection._execute_command(COMMAND.COM_BINLOG_DUMP, request)
+        reader.connection.driver_connection._execute_command(COMMAND.COM_BINLOG_DUMP, request)  # noqa: SLF001 - PyMySQL has no replication API
         stack.callback(reader.invalidate)
         doctor.assert_verdict("replicas", "warn", "pillarbox@", within=30)
 
