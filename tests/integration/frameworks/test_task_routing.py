@@ -10,6 +10,7 @@ import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from types import SimpleNamespace
 
 import dramatiq
 import pytest
@@ -23,7 +24,9 @@ from pillarbox import Consumer, Event, Exchange, Pillarbox, RelaySettings, error
 from pillarbox.brokers import Confirmed, Publisher, PublisherCapabilities, Unavailable
 from pillarbox.brokers.ordering import publish_one_by_one
 from pillarbox.brokers.tasks.discovery import load_applications
+from pillarbox.core.inbox.deduplication_sql import insert_records
 from pillarbox.core.relay.repair.redirect import Redirect
+from pillarbox.core.relay.sql.broker_registry import read_task_brokers
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.migrations.install import install
 from pillarbox.events.destination import Destination
@@ -31,12 +34,13 @@ from pillarbox.frameworks import dramatiq as pillarbox_dramatiq
 from pillarbox.frameworks.celery import delay, once
 from pillarbox.ops.doctor import Options, examine
 from pillarbox.ops.repair.switch_broker import switch_brokers
+from pillarbox.ops.status.coverage import list_not_checked
 from pillarbox.ops.status.monitor import Monitor
 from pillarbox.support.config import Config
 from pillarbox_lab.proxy import FaultProxy
 from services.waiting import wait_until
 from tests.support.cli.fixtures import inline as inline
-from tests.support.cli.processes import Inline
+from tests.support.cli.processes import Finished, Inline
 from tests.support.relay.outbox_harness import FAST_SETTINGS, OutboxHarness, findings, open_outbox_harness
 from tests.support.relay.running import running
 from tests.support.relay_intervals import with_intervals
@@ -393,6 +397,85 @@ def dramatiq_actor(url: str) -> Iterator[dramatiq.Actor]:
         broker.client.connection_pool.disconnect()
 
 
+def switch(harness: OutboxHarness, *tasks: Celery) -> None:
+    switch_brokers(Config(database=harness.url, tasks=tasks), by="ada", reason="moving")
+
+
+def test_a_switch_needs_a_usable_broker_and_changes_only_its_own_application(
+    harness: OutboxHarness, redis: OwnRedis, create_app: CreateApp
+) -> None:
+    shop, mail = (create_app(name, redis.url) for name in ("shop", "mail"))
+    moved_shop, moved_mail = (create_app(name, f"{redis.url}/1") for name in ("shop", "mail"))
+    add_tasks(harness, shop, 1)
+    add_tasks(harness, mail, 2)
+    drain(harness, tasks=[shop, mail])
+
+    with pytest.raises(errors.BrokerUnavailableError):
+        switch(harness, moved_mail, create_app("shop", UNREACHABLE))
+    with pytest.raises(errors.ConfigError, match="Nothing was switched"):
+        switch(harness, moved_mail, mail)
+    switch(harness, moved_shop)
+
+    with pytest.raises(errors.BrokerMismatchError, match="tasks of celery:mail"):
+        drain(harness, tasks=[moved_shop, moved_mail])
+
+
+@pytest.mark.parametrize(
+    "damage", ["task_brokers = '[['", "broker_type = 'database', broker_addresses = '[['"], ids=["tasks", "events"]
+)
+def test_a_damaged_record_matches_no_broker_until_the_switch(
+    harness: OutboxHarness, redis: OwnRedis, create_app: CreateApp, damage: str
+) -> None:
+    app = create_app("shop", redis.url)
+    drain(harness, "database")
+    harness.sql(f"UPDATE pillarbox_state SET {damage}")
+    add_tasks(harness, app, 1)
+
+    with pytest.raises(errors.BrokerMismatchError, match="is damaged"):
+        drain(harness, "database", tasks=app)
+    assert queued_numbers(redis) == []
+
+    switch_brokers(Config(database=harness.url, broker="database", tasks=app), by="ada", reason="repair")
+    drain(harness, "database", tasks=app)
+    assert queued_numbers(redis) == [1]
+
+
+def test_a_relay_sends_nothing_if_another_one_records_its_broker_first(
+    harness: OutboxHarness, redis: OwnRedis, create_app: CreateApp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    production = create_app("shop", redis.url)
+    add_tasks(harness, production, 1)
+    drain(harness, tasks=production)
+    add_tasks(harness, production, 2)
+
+    def read_before_the_other_commit(connection, names, *, lock=False):
+        return read_task_brokers(connection, names, lock=True) if lock else {}
+
+    monkeypatch.setattr("pillarbox.core.relay.sql.broker_registry.read_task_brokers", read_before_the_other_commit)
+    with pytest.raises(errors.BrokerMismatchError):
+        drain(harness, tasks=create_app("shop", f"{redis.url}/1"))
+
+    assert queued_numbers(redis, database=1) == []
+
+
+@pytest.mark.parametrize("option", ["--broker", "--tasks"])
+def test_switch_broker_leaves_the_brokers_that_its_options_do_not_name(
+    harness: OutboxHarness, redis: OwnRedis, create_app: CreateApp, inline: Inline, option: str
+) -> None:
+    app = create_app("shop", redis.url)
+    add_tasks(harness, app, 1)
+    drain(harness, "database", tasks=app)
+    inline.monkeypatch.setitem(sys.modules, "laptop", SimpleNamespace(app=create_app("shop", f"{redis.url}/1")))
+    settings = {"--broker": f"{redis.url}?durable=no", "--tasks": "laptop:app"}
+    environment = {"PILLARBOX_BROKER": settings["--broker"], "PILLARBOX_TASKS": settings["--tasks"]}
+
+    command = ("switch-broker", option, settings[option], "--reason", "moving", "--database", harness.url)
+    assert inline.run(*command, env=environment).code == 0
+
+    ((broker_type, task_brokers),) = harness.sql("SELECT broker_type, task_brokers FROM pillarbox_state")
+    assert (broker_type == "redis", "database 1" in task_brokers) == (option == "--broker", option == "--tasks")
+
+
 # Outages
 
 
@@ -538,6 +621,38 @@ def test_an_outbox_without_tasks_pauses_during_an_outage_and_starts_no_thread(
         assert thread_names.isdisjoint({"pillarbox-reconnect", "pillarbox-tasks"})
 
 
+def test_the_first_task_is_sent_although_events_have_already_paused_the_relay(
+    harness: OutboxHarness, redis: OwnRedis, create_app: CreateApp
+) -> None:
+    app = create_app("shop", redis.url)
+    harness.broker.down = True
+    for key in range(60):
+        harness.add(2, key=f"key-{key}")
+
+    with make_relay(harness, harness.broker, app).running() as relay:
+        wait_until(lambda: relay.health().details["state"] == "broker-outage")
+        add_tasks(harness, app, 1)
+        wait_until(lambda: queued_numbers(redis) == [1])
+
+    assert_no_attempt_was_used(harness)
+
+
+def test_a_relay_is_not_ready_while_only_the_broker_of_its_tasks_is_down(
+    harness: OutboxHarness, create_app: CreateApp
+) -> None:
+    app = create_app("shop", UNREACHABLE)
+    with make_relay(harness, harness.broker, app).running() as relay:
+        wait_until(lambda: relay.health().ready)
+        add_tasks(harness, app, 1)
+        wait_until(lambda: harness.count("pillarbox_parked"))
+        harness.add()
+        wait_until(lambda: harness.count("pillarbox_receipt"))
+        health = relay.health()
+
+    assert not health.ready
+    assert "celery:shop cannot connect" in str(health.details)
+
+
 # The tools
 
 
@@ -614,3 +729,86 @@ def test_reconcile_reports_only_the_lost_tasks_that_have_once(
         lost_file.unlink()
         inline.run(*reconcile, *options)
         assert [json.loads(line)["event_id"] for line in lost_file.read_text().splitlines()] == [lost_id]
+
+
+def run_reconcile(harness: OutboxHarness, inline: Inline, *options: str) -> tuple[Finished, set[str]]:
+    """Return the command's result, and the IDs of the events and tasks that it reports."""
+    file = inline.folder / "discrepancies.jsonl"
+    file.unlink(missing_ok=True)
+    result = inline.run("reconcile", "--grace", "0", "--out", str(file), "--database", harness.url, *options)
+    return result, {json.loads(line)["event_id"] for line in file.read_text().splitlines()}
+
+
+def test_reconcile_does_not_pass_if_no_task_has_run(
+    harness: OutboxHarness, redis: OwnRedis, create_app: CreateApp, inline: Inline
+) -> None:
+    install(harness.url)
+    app = create_app("shop", redis.url)
+    with harness.app.begin() as connection:
+        task_id = delay(connection, app.signature("bill"))
+    drain(harness, tasks=app)
+
+    unchecked, _ = run_reconcile(harness, inline)
+    assert unchecked.code != 0
+    assert "the brokers of tasks" in unchecked.out
+
+    assert run_reconcile(harness, inline, "--consumer", "billing=bill")[1] == {task_id}
+
+
+def test_reconcile_still_finds_ghosts_and_an_unchecked_broker_beside_tasks(
+    harness: OutboxHarness, redis: OwnRedis, create_app: CreateApp, inline: Inline
+) -> None:
+    install(harness.url)
+    app = create_app("shop", redis.url)
+    with harness.app.begin() as connection:
+        task_id = delay(connection, app.signature("bill"))
+        second_task_id = delay(connection, app.signature("mail"))
+        event_id = harness.outbox.add(connection, Event({}, type="order.placed"), "orders").id
+    with harness.app.connect() as connection:  # It rolls back, like a commit that a failover has lost.
+        ghost_task_id = delay(connection, app.signature("bill"))
+    drain(harness, harness.broker, tasks=app)
+
+    ghost_event_id = str(uuid.uuid4())
+    with harness.app.begin() as connection:
+        insert_records(connection, "billing", [task_id, ghost_task_id, ghost_event_id])
+        insert_records(connection, "stock", [event_id, second_task_id, ghost_event_id])
+
+    result, reported = run_reconcile(harness, inline)
+
+    assert reported == {ghost_task_id, ghost_event_id}
+    assert "not checked: broker" in result.out
+
+
+def test_status_says_that_it_has_checked_neither_the_workers_nor_the_consumers(
+    harness: OutboxHarness, create_app: CreateApp
+) -> None:
+    add_tasks(harness, create_app("shop", UNREACHABLE), 1)
+    harness.add()
+
+    facts = Monitor(harness.engine).status().facts
+
+    not_checked = list(list_not_checked(facts))
+    assert "whether workers run the tasks that were sent to celery:shop/celery" in not_checked
+    assert "whether events are handled: no consumer was found" in not_checked
+    assert "no broker URL" in facts.broker_problem
+
+
+def test_the_doctor_passes_only_an_application_that_a_relay_could_use(
+    harness: OutboxHarness, redis: OwnRedis, create_app: CreateApp
+) -> None:
+    def check(*tasks: object) -> str:
+        config = Config(database=harness.url, broker="database", tasks=tasks)
+        (result,) = examine(config, Options(only=["task-brokers"])).results
+        return result.verdict
+
+    app = create_app("shop", redis.url)
+    other = create_app("shop", f"{redis.url}/1")
+    add_tasks(harness, app, 1)
+    assert check(create_app("shop", UNREACHABLE)) in ("fail", "unknown")
+
+    drain(harness, tasks=app)
+    assert (check(app), check()) == ("pass", "unknown")
+    assert check(other) == check(app, other) == check("json") == "fail"
+
+    harness.sql("DELETE FROM pillarbox_event")  # After pruning, only the record shows that the outbox has tasks.
+    assert check(other) == "fail"

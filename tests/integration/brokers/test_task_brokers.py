@@ -1,0 +1,179 @@
+"""A task counts as sent only if its own queue, on its application's own broker, has stored it."""
+
+from collections.abc import Iterator
+from contextlib import closing
+from datetime import UTC, datetime
+from typing import Any
+from uuid import uuid4
+
+import dramatiq
+import pytest
+from celery import Celery
+from dramatiq.brokers.rabbitmq import RabbitmqBroker
+from dramatiq.brokers.redis import RedisBroker
+from kombu import Exchange, Queue
+from kombu.common import Broadcast
+
+from pillarbox import Topic
+from pillarbox.brokers import BrokerIdentity, Confirmed, Message, Outcome, Rejected
+from pillarbox.brokers.tasks.discovery import load_applications
+from pillarbox.brokers.tasks.publisher import TaskPublisher
+from pillarbox.core.relay.sql.broker_registry import is_same_task_broker
+from pillarbox.events.event import to_message
+from pillarbox.frameworks.celery.capture import capture_events
+from pillarbox.frameworks.dramatiq import configure
+from pillarbox_lab.conformance.publisher_harness import message
+from tests.support.docs.broker_tools import open_channel
+from tests.support.servers.redis_server import OwnRedis, own_redis
+
+
+@pytest.fixture
+def redis(redis_url: str) -> Iterator[OwnRedis]:
+    with own_redis() as server:
+        yield server
+
+
+def celery_app(url: str, **settings: object) -> Celery:
+    app = Celery("shop", broker=url, set_as_current=False, fixups=[])
+    app.conf.update(settings)
+    return app
+
+
+def celery_task(app: Celery, **options: object) -> Message:
+    _, (outgoing,) = capture_events(app.signature("bill", **options))
+    return to_message(outgoing.event, outgoing.to, event_id=uuid4(), occurred_at=datetime.now(UTC))
+
+
+def dramatiq_broker(url: str, **options: Any) -> dramatiq.Broker:
+    is_rabbitmq = url.startswith("amqp")
+    broker = RabbitmqBroker(url=url, confirm_delivery=True) if is_rabbitmq else RedisBroker(url=url, **options)
+    configure(broker)
+    return broker
+
+
+def dramatiq_task(queue: str = "default") -> Message:
+    """Return a task that was added for the default queue, and whose destination is now ``queue``."""
+    payload = dramatiq.Message("default", "bill", (), {}, {}).encode()
+    return message(Topic("orders"), payload=payload)._replace(destination=f"dramatiq:default/{queue}", key=None)
+
+
+def open_publisher(app: object) -> closing[TaskPublisher]:
+    (application,) = load_applications([app]).values()
+    return closing(TaskPublisher(application, timeout=30))
+
+
+def publish(app: object, task: Message) -> Outcome:
+    with open_publisher(app) as publisher:
+        (outcome,) = publisher.publish([task])
+    return outcome
+
+
+def assert_rejected(outcome: Outcome, scope: str) -> None:
+    assert isinstance(outcome, Rejected)
+    assert outcome.scope == scope
+
+
+# Celery
+
+
+def test_a_task_is_persistent_and_needs_a_confirmation_whatever_celerys_settings_say(rabbitmq_url: str) -> None:
+    queue = Queue("celery", queue_arguments={"x-max-length": 1, "x-overflow": "reject-publish"})
+    settings = {"task_default_delivery_mode": "transient", "broker_transport_options": {"confirm_publish": False}}
+    with celery_app(rabbitmq_url, task_queues=[queue], **settings) as app:
+        assert publish(app, celery_task(app)) == Confirmed()
+        assert_rejected(publish(app, celery_task(app)), "route")
+
+    with open_channel(rabbitmq_url) as channel:
+        _, properties, _ = channel.basic_get("celery")
+    assert properties.delivery_mode == 2
+
+
+def test_only_a_broadcast_may_have_no_queue(rabbitmq_url: str) -> None:
+    with celery_app(rabbitmq_url, task_queues=[Queue("celery"), Broadcast("news")]) as app:
+        delayed = celery_task(app, headers={"x-delay": 5_000})  # The default exchange ignores this header.
+        with open_channel(rabbitmq_url) as channel, open_publisher(app) as publisher:
+            channel.exchange_declare("news", "fanout", durable=True)
+            assert publisher.publish([celery_task(app, queue="news"), delayed]) == [Confirmed()] * 2
+
+            channel.queue_delete("celery")
+            assert_rejected(*publisher.publish([delayed]), "route")
+
+
+def test_a_task_reaches_each_queue_that_its_exchange_routes_to(redis: OwnRedis) -> None:
+    queues = [Queue(name, Exchange("tasks", "topic"), routing_key="bill") for name in ("audit", "billing")]
+    with celery_app(redis.url, task_queues=queues) as app:
+        for queue in queues:  # The first task declares the queue `audit`, which then gets the second one too.
+            assert publish(app, celery_task(app, queue=queue.name)) == Confirmed()
+
+    assert (redis.client.llen("audit"), redis.client.llen("billing")) == (2, 1)
+
+
+def test_a_task_waits_if_the_relays_application_lacks_its_queue(redis: OwnRedis) -> None:
+    with celery_app(redis.url) as newer, celery_app(redis.url, task_create_missing_queues=False) as older:
+        assert_rejected(publish(older, celery_task(newer, queue="mail")), "destination")
+
+
+def test_tasks_wait_while_redis_is_out_of_memory(redis: OwnRedis) -> None:
+    redis.client.config_set("maxmemory", 1)
+
+    assert_rejected(publish(dramatiq_broker(redis.url), dramatiq_task()), "route")
+    with celery_app(redis.url) as app:
+        assert_rejected(publish(app, celery_task(app)), "route")
+
+
+# Dramatiq
+
+
+def test_a_redirected_dramatiq_task_goes_to_its_new_queue(redis: OwnRedis) -> None:
+    assert publish(dramatiq_broker(redis.url), dramatiq_task("mail")) == Confirmed()
+    assert (redis.client.llen("dramatiq:mail"), redis.client.llen("dramatiq:default")) == (1, 0)
+
+
+def test_a_row_that_dramatiq_cannot_decode_is_rejected(redis: OwnRedis) -> None:
+    assert_rejected(publish(dramatiq_broker(redis.url), dramatiq_task()._replace(payload=b"text")), "event")
+
+
+def test_a_dramatiq_task_whose_queue_was_deleted_is_confirmed_only_in_a_new_queue(rabbitmq_url: str) -> None:
+    with open_publisher(dramatiq_broker(rabbitmq_url)) as publisher, open_channel(rabbitmq_url) as channel:
+        assert publisher.publish([dramatiq_task()]) == [Confirmed()]
+        channel.queue_delete("default")
+
+        outcomes = [outcome for _ in range(2) for outcome in publisher.publish([dramatiq_task()])]
+
+        assert outcomes[-1] == Confirmed()
+        assert channel.queue_declare("default", passive=True).method.message_count == outcomes.count(Confirmed())
+
+
+# Telling brokers apart
+
+
+def identify(app: object) -> BrokerIdentity:
+    (application,) = load_applications([app]).values()
+    return application.identity
+
+
+@pytest.mark.parametrize("create", [celery_app, dramatiq_broker])
+def test_another_host_port_database_or_virtual_host_is_another_broker(create: Any) -> None:
+    urls = [f"{scheme}://{place}" for scheme in ("redis", "amqp") for place in ("a:1/1", "b:1/1", "a:2/1", "a:1/2")]
+    brokers = {url: identify(create(url)) for url in urls}
+
+    for url, broker in brokers.items():
+        assert [other for other in urls if is_same_task_broker(broker, brokers[other])] == [url]
+
+
+@pytest.mark.parametrize("option", ["master_name", "region", "queue_name_prefix"])
+def test_a_celery_option_that_selects_other_queues_makes_another_broker(option: str) -> None:
+    apps = [celery_app("redis://a", broker_transport_options={option: value}) for value in ("live", "staging")]
+    assert not is_same_task_broker(*map(identify, apps))
+
+
+def test_another_dramatiq_namespace_or_socket_is_another_broker() -> None:
+    live = identify(dramatiq_broker("unix:///live.sock"))
+    assert not is_same_task_broker(live, identify(dramatiq_broker("unix:///live.sock", namespace="staging")))
+    assert not is_same_task_broker(live, identify(dramatiq_broker("unix:///staging.sock")))
+
+
+def test_one_common_failover_url_is_the_same_broker_unless_the_type_differs() -> None:
+    recorded = identify(celery_app("amqp://a;amqp://b"))
+    assert is_same_task_broker(recorded, identify(celery_app("amqp://c;amqp://b")))
+    assert not is_same_task_broker(recorded, recorded._replace(type="sqs"))
