@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
 from pillarbox import Topic
@@ -20,9 +20,12 @@ from pillarbox.brokers.kafka import ADAPTER
 from pillarbox.brokers.kafka.subscriptions import read_subscriptions
 from pillarbox.brokers.subscriptions import SubscriptionReport
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
-from services.access import unique
+from pillarbox.ops.status.wiring import open_monitor
+from pillarbox.support.config import Config
+from services.access import bootstrap_of, unique
 from services.waiting import wait_until
 from tests.support.brokers.kafka import commit_offsets, create_token
+from tests.support.cli.shop import Shop
 from tests.support.deadlines import FOREVER
 from tests.support.paths import ROOT
 from tests.support.plugins.services_fixtures import MakeTopic
@@ -151,7 +154,84 @@ def test_our_groups_are_read_if_each_request_takes_150_ms(kafka_admin: AdminClie
     assert lags_of(report).keys() >= set(names)
 
 
+def test_partition_whose_offset_cannot_be_read_is_not_reported_without_lag(
+    kafka_admin: AdminClient, groups: ProxiedGroups
+) -> None:
+    offset = 123_456_789
+    commit_offsets(kafka_admin, [groups.stock], groups.topic, offset)
+
+    def fail_partition(request: Request) -> bytes:
+        # The error code follows the offset, the leader's epoch (4 bytes) and the empty metadata (1 byte).
+        before, _, after = request.forward().partition(offset.to_bytes(8))
+        error_code = KafkaError.TOPIC_AUTHORIZATION_FAILED.to_bytes(2)
+        return before + (-1).to_bytes(8, signed=True) + after[:5] + error_code + after[7:]
+
+    groups.intercept_offsets(groups.stock, fail_partition)
+
+    report = groups.query()
+
+    assert (lags_of(report), report.searched) == ({groups.other: 0}, [])
+    assert f"{groups.stock!r} cannot be read" in report.problem
+
+
+def test_broker_that_does_not_list_its_groups_is_reported(groups: ProxiedGroups) -> None:
+    def refuse_listing(request: Request) -> bytes:
+        response = request.forward()
+        if request.api_key != Api.LIST_GROUPS:
+            return response
+
+        # The error code follows the correlation ID, the tags and the throttle time.
+        return response[:9] + KafkaError.CLUSTER_AUTHORIZATION_FAILED.to_bytes(2) + response[11:]
+
+    groups.proxy.on_request = refuse_listing
+
+    report = groups.query()
+
+    assert report.searched == []
+    assert "did not list its consumer groups" in report.problem
+
+
+def test_lag_of_each_stopped_group_includes_all_partitions_and_the_oldest_record(
+    kafka_url: str, kafka_admin: AdminClient, make_topic: MakeTopic
+) -> None:
+    topic = make_topic(2)
+    producer = Producer({"bootstrap.servers": bootstrap_of(kafka_url)})
+    for partition, hours in [(0, 9), (0, 1), (0, 0), (1, 5)]:
+        producer.produce(topic, b"{}", partition=partition, timestamp=int((time.time() - hours * 3_600) * 1_000))
+    assert producer.flush(60) == 0
+    stock, new, other = unique("stock"), unique("new"), unique("other")
+    commit_offsets(kafka_admin, [stock, other], topic, 1)
+
+    report = read_subscriptions(kafka_url, [Topic(topic)], [(stock, topic), (new, topic)], timeout=60)
+
+    # Without an offset, our groups start at the beginning of a partition. Another client may start at its end.
+    assert lags_of(report) == {stock: 3, new: 4, other: 2}
+    hours_behind = {item.consumer: item.oldest_age // 3_600 for item in report.subscriptions}
+    assert hours_behind == {stock: 5, new: 9, other: 1}
+
+
+def test_status_that_cannot_wait_reports_the_broker_as_not_checked_until_it_answers(
+    groups: ProxiedGroups, sqlite_url: str
+) -> None:
+    may_answer = threading.Event()
+    groups.intercept_offsets(groups.stock, lambda request: may_answer.wait(FOREVER) and request.forward())
+    Shop.create(sqlite_url, groups.proxy.url).add_events(1, to=groups.topic)
+
+    with open_monitor(Config(database=sqlite_url, broker=groups.proxy.url), max_broker_wait=0) as monitor:
+        problem = monitor.status().facts.broker_problem
+        may_answer.set()
+        wait_until(lambda: monitor.status().facts.consumers, 60, interval=0.2)
+
+    assert problem == "the broker has not answered yet"
+
+
 # The process
+
+
+def test_PB_005_child_that_does_not_answer_in_time_is_reported_and_killed() -> None:
+    with pytest.raises(BrokerUnavailableError, match="did not end in time"):
+        read_subscriptions(UNREACHABLE, [], [], timeout=0.01)
+    assert list_queries() == []
 
 
 def test_child_shows_no_secret_and_ends_when_its_parent_is_killed() -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from confluent_kafka import Consumer, KafkaError, TopicPartition
+from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient
 
 from pillarbox import install
@@ -141,6 +141,26 @@ def test_error_for_one_partition_is_not_mistaken_for_a_missing_offset(
             (committed,) = read_committed_offsets(client, [TopicPartition(topic, 0)], WAIT)
 
     assert (has_failed.is_set(), committed.offset) == (True, offset)
+
+
+def test_consumer_joins_again_if_it_cannot_read_the_offsets_of_its_assignment(
+    open_scenario: OpenScenario, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The next test gets this error from Kafka, but it has to wait for the source's timeout."""
+    errors = [KafkaException(KafkaError(KafkaError.NOT_COORDINATOR))]
+
+    def fail_once(client: Consumer, partitions: list[TopicPartition], timeout: float) -> list[TopicPartition]:
+        if errors:
+            raise errors.pop()
+        return read_committed_offsets(client, partitions, timeout)
+
+    monkeypatch.setattr("pillarbox.brokers.kafka.source.read_committed_offsets", fail_once)
+    with open_scenario() as scenario:
+        scenario.send()
+        with scenario.harness.recording_consumer().start(timeout=0) as running:
+            running.wait_until(scenario.has_handled_all, 30)
+
+    assert not errors
 
 
 @pytest.mark.long
