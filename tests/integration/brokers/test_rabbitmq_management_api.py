@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import threading
 import urllib.request
 from collections.abc import Iterator
@@ -15,7 +16,7 @@ from pillarbox import Consumer, install
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.rabbitmq.inspection import inspect
 from pillarbox.errors import BrokerUnavailableError
-from pillarbox.events.destination import Topic
+from pillarbox.events.destination import Exchange, Topic
 from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.publisher_harness import message
 from pillarbox_lab.proxy import FaultProxy
@@ -98,3 +99,38 @@ def test_the_next_host_is_asked_if_the_first_does_not_answer(
     url = f"amqp://guest:guest@first,second/{make_url(rabbitmq4_url).database}"
     (orders,) = inspect(url, [Topic("orders")], timeout=20)
     assert [queue.name for queue in orders.queues] == ["stock.orders"]
+
+
+@pytest.mark.parametrize(
+    ("mirrors", "policy", "warning"),
+    [
+        ([], {"ha-promote-on-failure": "when-synced"}, "no synchronized mirror"),
+        (["rabbit@b"], {}, "set ha-promote-on-failure"),
+        (["rabbit@b"], {"ha-promote-on-failure": "always"}, "set ha-promote-on-failure"),
+        (["rabbit@b"], {"ha-promote-on-failure": "when-synced"}, None),
+    ],
+    ids=["unsynchronized", "default", "always", "when-synced"],
+)
+def test_a_mirrored_queue_is_safe_only_if_its_next_leader_has_all_events(
+    mirrors: list[str], policy: dict[str, str], warning: str | None
+) -> None:
+    """The test serves the queue's description itself, because a mirror needs a cluster of RabbitMQ 3."""
+    queue = {
+        "type": "classic",
+        "durable": True,
+        "auto_delete": False,
+        "arguments": {},
+        "effective_policy_definition": {"ha-mode": "all", **policy},
+        "slave_nodes": ["rabbit@b"],
+        "synchronised_slave_nodes": mirrors,
+    }
+
+    class Cluster(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + json.dumps(queue).encode())
+
+    with serving(Cluster) as address:
+        (destination,) = inspect(f"amqp://rabbit?management={address}", [Exchange("", "orders")])
+
+    warnings = destination.queues[0].warnings
+    assert warning in str(warnings) if warning else warnings == ()

@@ -12,6 +12,7 @@ from sqlalchemy import NullPool, create_engine, make_url
 
 from pillarbox import Event, Outbox
 from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.ops.doctor.sql import server
 from pillarbox_lab.proxy import FaultProxy
 from services.layout import Layout
 from services.mysql import MySQL, mariadb, mysql
@@ -142,6 +143,7 @@ def test_each_setting_that_defeats_semisync_is_detected_and_fixed(kind: Callable
         doctor.apply_fix(doctor.assert_verdict("replicas", "warn", "stop waiting for a replica after 10 s"))
         doctor.assert_detects_and_fixes("replicas", "warn", f"SET GLOBAL {prefix}_wait_point = AFTER_COMMIT")
         doctor.assert_detects_and_fixes("replicas", "warn", f"SET GLOBAL {prefix}_wait_no_{replica} = OFF")
+        doctor.assert_detects_and_fixes("replicas", "warn", f"SET GLOBAL {prefix}_timeout = 3599999")
 
         # The timeout has expired once. Raising it does not make commits wait again.
         pair.link.freeze()
@@ -167,6 +169,8 @@ def test_each_way_around_a_synchronous_postgres_standby_is_detected() -> None:
         doctor.assert_detects_and_fixes(
             "replicas", "warn", "CREATE USER shop", "ALTER USER shop SET synchronous_commit = local"
         )
+        for value in ("off", "false", "no", "0"):
+            doctor.assert_detects_and_fixes("replicas", "warn", f"ALTER USER shop SET synchronous_commit = '{value}'")
         doctor.assert_detects_and_fixes(
             "replicas", "warn", "ALTER SYSTEM SET synchronous_commit = local", "SELECT pg_reload_conf()", within=30
         )
@@ -179,6 +183,29 @@ def test_each_way_around_a_synchronous_postgres_standby_is_detected() -> None:
         doctor.execute("ALTER SYSTEM RESET synchronous_standby_names", "SELECT pg_reload_conf()")
         doctor.assert_verdict("replicas", "warn", "expects one: spare", within=30)
         doctor.engine.dispose()
+
+
+def test_mysqls_names_for_the_semisync_and_cluster_settings_are_checked(
+    mysql_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The long tests read these settings from real replicas and clusters, which take too long to start in CI."""
+    doctor = DoctorHarness(mysql_url)
+
+    def check(readers: list[str], *, is_cluster: bool = False, **changes: str) -> str:
+        safe = {"enabled": "ON", "wait_point": "AFTER_SYNC", "timeout": "3600000", "wait_no_replica": "ON"}
+        semisync = {f"rpl_semi_sync_source_{name}": value for name, value in (safe | changes).items()}
+        replication = server.MysqlReplication(readers, semisync, is_waiting=True, is_cluster=is_cluster)
+        monkeypatch.setattr(server, "read_mysql_replication", lambda connection: replication)
+        return doctor.run_check("replicas").verdict
+
+    assert check(["replica"]) == "pass"
+    assert check([]) == check(["replica"], timeout="10000") == check(["replica"], wait_no_replica="OFF") == "warn"
+    assert check([], enabled="OFF", is_cluster=True) == "unknown"
+
+    doctor.execute("UPDATE pillarbox_meta SET mode = 'debezium'")
+    assert check(["debezium"], enabled="OFF") == "unknown"
+    assert check(["debezium", "replica"], enabled="OFF") == "warn"
+    doctor.engine.dispose()
 
 
 @pytest.mark.long
