@@ -124,7 +124,6 @@ OMITTED_COMMANDS = {
     "dashboard": "the scenario opens its pages without a server",
     "metrics": "the scenario refreshes them without a server",
     "debezium": "needs Kafka Connect",
-    "switch-broker": "needs a second broker",
     "discard-unfinished": "runs once, on a copy of a database",
 }
 
@@ -181,6 +180,8 @@ def test_every_statement_reads_a_bounded_number_of_rows(
     commands = {name for section in SECTIONS.values() for name in section}
     assert commands - scenario.commands == set(OMITTED_COMMANDS), "run each new command in the scenario"
     assert meter.largest["core.inbox.parking:read_usage"].rows > MAX_ROWS, "the meter has missed a known scan"
+    task_queries = {"core.relay.sql.broker_registry:_has_tasks", "db.queries.events:read_task_ids"}
+    assert task_queries <= meter.largest.keys(), "the scenario has missed the queries about tasks"
 
 
 @pytest.mark.timeout(300)

@@ -7,10 +7,12 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from hashlib import sha1
+from types import SimpleNamespace
 from typing import Any
 from uuid import uuid4
 
 import pytest
+from celery import Celery, group
 from sqlalchemy import Engine, create_engine, exc, text
 from sqlalchemy.orm import Session
 from starlette.testclient import TestClient
@@ -37,9 +39,12 @@ from pillarbox.core.inbox.claims import Claimant
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.queries import backlog, orphans
 from pillarbox.effects import Effects
+from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.message import Message
+from pillarbox.frameworks import celery
 from pillarbox.ops.dashboard import Dashboard
 from pillarbox.ops.dashboard.screens import SCREENS
+from pillarbox.ops.doctor.sql import tables
 from pillarbox.ops.status.wiring import collect_backlog
 from pillarbox.support.config import Config
 from services.waiting import wait_until
@@ -47,7 +52,7 @@ from tests.support.cli.processes import Inline
 from tests.support.deadlines import FOREVER
 from tests.support.ops.dashboard import SECRET, login
 from tests.support.rows_read.history import HEADERS, SIZE, event_id, parked_event_id, uuid_of
-from tests.support.servers.redis_server import Streams
+from tests.support.servers.redis_server import Streams, own_redis
 
 BATCH = 200
 """MySQL changes its plans for lists of 200 or more values."""
@@ -133,6 +138,7 @@ class Scenario:
             self._reconnect()
         self._share_backlog()
 
+        self._send_tasks()
         self._repair_with_commands()
         self._prune()
         self._resume_long_keys()
@@ -225,6 +231,36 @@ class Scenario:
             finally:
                 may_finish.set()
             wait_until(lambda: len(handled) == ROUNDS, WAIT_SECONDS, what="the shared events")
+
+    def _send_tasks(self) -> None:
+        """Send tasks while the broker for events is down, and use each command that treats tasks differently."""
+        with (
+            own_redis() as redis,
+            Celery("shop", broker=redis.url, set_as_current=False, fixups=[]) as app,
+            Celery("shop", broker=f"{redis.url}/1", set_as_current=False, fixups=[]) as moved,
+            pytest.MonkeyPatch.context() as patch,
+        ):
+            patch.setitem(sys.modules, "shop_tasks", SimpleNamespace(app=app, moved=moved))
+            with self._shop.engine.begin() as connection:
+                celery.delay(connection, group(app.signature("bill") for _ in range(BATCH)))
+            self._run_command("redirect celery:shop/celery celery:shop/mail --yes")
+
+            def refuse(_publisher: object) -> None:
+                raise BrokerUnavailableError("The broker has stopped.")
+
+            with pytest.MonkeyPatch.context() as outage:  # It makes the relay search the outbox for its first task.
+                outage.setattr(DatabasePublisher, "open", refuse)
+                with _running(relay_for(self._url, "database", RELAY_SETTINGS, tasks=app, retention=None)):
+                    wait_until(lambda: redis.client.llen("mail") >= BATCH, WAIT_SECONDS, what="the tasks")
+
+            self._run_command("doctor --only task-brokers", PILLARBOX_TASKS="shop_tasks:app")
+            self._run_command("reconcile --since 30m --grace 0 --consumer worker=bill", exit_code=1)
+            self._run_command("switch-broker --reason test", PILLARBOX_TASKS="shop_tasks:moved")
+
+        engine = create_own_engine(self._url)
+        with engine.connect() as connection:  # The doctor needs this count only with RabbitMQ.
+            assert tables.count_recent_task_receipts(connection, seconds=3_600, limit=BATCH)
+        engine.dispose()
 
     def _reconnect(self) -> None:
         """Close the application's connections and end its consumers' memberships, as a database outage does."""
