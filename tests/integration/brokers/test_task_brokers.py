@@ -13,6 +13,7 @@ from dramatiq.brokers.rabbitmq import RabbitmqBroker
 from dramatiq.brokers.redis import RedisBroker
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
+from pika.adapters.blocking_connection import BlockingChannel
 
 from pillarbox import Topic
 from pillarbox.brokers import BrokerIdentity, Confirmed, Message, Outcome, Rejected
@@ -133,7 +134,19 @@ def test_a_row_that_dramatiq_cannot_decode_is_rejected(redis: OwnRedis) -> None:
     assert_rejected(publish(dramatiq_broker(redis.url), dramatiq_task()._replace(payload=b"text")), "event")
 
 
-def test_a_dramatiq_task_whose_queue_was_deleted_is_confirmed_only_in_a_new_queue(rabbitmq_url: str) -> None:
+@pytest.mark.parametrize("version", ["installed", "2.1.0"])
+def test_a_dramatiq_task_whose_queue_was_deleted_is_confirmed_only_in_a_new_queue(
+    rabbitmq_url: str, version: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    basic_publish = BlockingChannel.basic_publish
+
+    def publish_without_mandatory(channel: BlockingChannel, mandatory: bool = False, **arguments: Any) -> None:
+        basic_publish(channel, **arguments)
+
+    if version != "installed":  # Behave like that version, because CI has only the newest one.
+        monkeypatch.setattr(dramatiq, "__version__", version)
+        monkeypatch.setattr(BlockingChannel, "basic_publish", publish_without_mandatory)
+
     with open_publisher(dramatiq_broker(rabbitmq_url)) as publisher, open_channel(rabbitmq_url) as channel:
         assert publisher.publish([dramatiq_task()]) == [Confirmed()]
         channel.queue_delete("default")

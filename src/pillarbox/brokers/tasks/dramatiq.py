@@ -25,6 +25,7 @@ class DramatiqApplication(TaskApplication):
         self._broker = broker
         self._is_redis = hasattr(getattr(broker, "client", None), "connection_pool")
         self._is_rabbitmq = hasattr(broker, "confirm_delivery")
+        self._must_declare_each_time = self._is_rabbitmq and not _notices_missing_queue()
 
         self.name = application_name("dramatiq", broker.pillarbox_name)
         self.identity = self._identify_broker()
@@ -55,6 +56,9 @@ class DramatiqApplication(TaskApplication):
             return Rejected("the row is not a Dramatiq message; only send() can store one", scope="event", certain=True)
 
         _application, queue = split_task_destination(message.destination)  # An operator may have redirected it.
+        if self._must_declare_each_time:
+            self._broker.queues_pending.add(queue)  # `enqueue` declares a pending queue before it publishes.
+
         try:
             self._broker.enqueue(decoded.copy(queue_name=queue))
         except MiddlewareError as error:
@@ -89,3 +93,12 @@ class DramatiqApplication(TaskApplication):
         address = getattr(pool, "service_name", None) or options.get("path") or address  # Sentinel, or a Unix socket
         namespace = f"database {options.get('db', 0)}, namespace {self._broker.namespace}"
         return BrokerIdentity("redis", (address,), namespace)
+
+
+def _notices_missing_queue() -> bool:
+    """Return whether Dramatiq publishes with ``mandatory``.
+
+    Older versions declare a queue only once. If someone deletes it, RabbitMQ confirms and drops all later messages.
+    """
+    major, minor, *_ = dramatiq.__version__.split(".")
+    return (int(major), int(minor)) >= (2, 2)
