@@ -378,3 +378,20 @@ def test_the_guides_command_works_beside_a_busy_queue_and_hides_no_other_consume
 
         assert (result.code, read_records(engine)) == (0, {"40d", "100d"}), result
         assert "stock has a record that is 100 days old" in inline.run("status", env=env).out
+
+
+@pytest.mark.parametrize("redis_with_entry", [1], indirect=True)
+def test_a_broker_without_heartbeats_is_checked_unless_the_named_consumer_reads_another_one(
+    inline: Inline, engine: Engine, postgres_url: str, redis_with_entry: str
+) -> None:
+    """Code that uses `Inbox` directly may read that broker."""
+    configure_outboxes(inline, postgres_url, mail=redis_with_entry, shop="database")
+    with engine.begin() as connection:
+        Outbox(table_prefix="shop_").add(connection, Event({}, type="order.placed"), to="orders")
+    relay_for(postgres_url, "database", table_prefix="shop_").run(until_empty=True)
+    with engine.begin() as connection:
+        connection.exec_driver_sql("UPDATE pillarbox_shop_broker_message SET published_at = now() - interval '40 days'")
+
+    assert inline.run("prune", "--part", "inbox").code == 3
+    assert inline.run("prune", "--part", "inbox", "--consumer", "webhooks").code == 3
+    assert inline.run("prune", "--part", "inbox", "--consumer", "stock").code == 0

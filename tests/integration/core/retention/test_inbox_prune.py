@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 
 import pytest
-from sqlalchemy import Engine, bindparam, create_engine, text
+from sqlalchemy import Engine, bindparam, create_engine, text, update
 
+from pillarbox import Event, Outbox
 from pillarbox.core.inbox.deduplication_sql import insert_record, insert_records
 from pillarbox.core.retention.inbox_pruner import DAY, InboxPruner, InboxPruneSettings
 from pillarbox.core.retention.inbox_selection import Page, iter_consumers, read_page
 from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.db.migrations.install import install
+from pillarbox.db.schema import inbox_effect
 from pillarbox.effects import Effects
 from pillarbox.errors import ConfigError
 from pillarbox.ops.repair.pruning import choose_inbox_keep
@@ -150,3 +153,33 @@ def test_scan_finds_every_consumer_and_does_not_select_a_record_that_was_just_wr
         assert [*iter_consumers(connection)] == ["mail", "stock"]
         assert read_page(connection, "stock", "", DAY).expired == ["old"]
         assert read_page(connection, "mail", "", DAY) == Page(size=1, last="new", expired=[])
+
+
+@pytest.mark.matrix("once")
+def test_pruning_all_consumers_keeps_a_stored_events_record_and_an_effect_within_the_period(engine: Engine) -> None:
+    install(engine, ["outbox"])
+    with engine.begin() as connection:
+        event_id = Outbox().add(connection, Event({}, type="order.placed"), to="orders").id
+    insert_records_at(engine, "billing", [event_id, "gone"], LONG_AGO)
+    Effects("billing", engine).call("e-1", "charge", lambda key: "ok")
+    with engine.begin() as connection:
+        connection.execute(update(inbox_effect).values(started_at=datetime.now(UTC) - timedelta(days=59)))
+
+    pruner = InboxPruner(engine, InboxPruneSettings(RetentionConfig(), keep=60 * DAY))
+    run(pruner)
+
+    assert (remaining_records(engine), pruner.effects_removed) == ([("billing", event_id)], 0)
+
+
+@pytest.mark.matrix("once")
+def test_pruning_one_consumer_keeps_the_effect_of_another_that_has_not_finished_the_event(engine: Engine) -> None:
+    Effects("mail", engine).call("e-1", "send", lambda key: "ok")
+    with engine.begin() as connection:
+        connection.execute(text("UPDATE pillarbox_inbox_effect SET started_at = '2020-01-01 00:00:00'"))
+    insert_records_at(engine, "billing", ["e-1"], LONG_AGO)
+    insert_records_at(engine, "mail", ["e-0"], LONG_AGO)
+
+    pruner = InboxPruner(engine, InboxPruneSettings(RetentionConfig(), consumer="billing"))
+    run(pruner)
+
+    assert (remaining_records(engine), pruner.effects_removed) == ([("mail", "e-0")], 0)
