@@ -222,6 +222,7 @@ def test_status_that_cannot_wait_reports_the_broker_as_not_checked_until_it_answ
         may_answer.set()
         wait_until(lambda: monitor.status().facts.consumers, 60, interval=0.2)
 
+    wait_until(lambda: not list_queries())  # The last call may have started a query, which a later test would find.
     assert problem == "the broker has not answered yet"
 
 
