@@ -192,7 +192,7 @@ def test_events_that_went_to_the_wrong_broker_reach_the_right_one(workload: Work
 
     for service in workload.services:
         page = Page("wrong-broker", workload, URL=right, NAME=service.name)
-        page.run("switch-broker")
+        page.run("switch-broker --broker")
         page.reconcile_and_requeue()
 
     workload.finish()
