@@ -9,7 +9,7 @@ from sqlalchemy import Connection, create_engine
 from pillarbox import ConsumerSettings, Event, Pillarbox, Received, relay_for
 from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.core.inbox import heartbeats
-from pillarbox.ops.queries.snapshot import Finding
+from pillarbox.ops.queries.snapshot import Facts, Finding
 from pillarbox.ops.status import subscriptions
 from pillarbox.ops.status.diagnose import consumers
 from pillarbox.ops.status.monitor import Monitor
@@ -56,8 +56,13 @@ class Exporter:
                 return any(beat.report.handling_seconds > after_seconds for beat in heartbeats.read(connection))
 
         wait_until(is_running, 30)
-        status = Monitor(self.engine, resolve_broker=lambda: ResolvedBroker.of(self.broker)).status()
-        return [*consumers.check_consumer_health(status.facts)]
+        return [*consumers.check_consumer_health(self.read_facts())]
+
+    def read_facts(self) -> Facts:
+        return Monitor(self.engine, resolve_broker=lambda: ResolvedBroker.of(self.broker)).status().facts
+
+    def has_parked_and_acknowledged(self) -> bool:
+        return any(consumer.parked and consumer.in_broker == 0 for consumer in self.read_facts().consumers)
 
 
 @pytest.fixture
@@ -75,6 +80,8 @@ def exporter(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Exp
 @pytest.mark.long
 def test_a_long_handler_is_neither_stuck_nor_lag_and_does_not_hide_a_stuck_transaction(exporter: Exporter) -> None:
     exporter.add("export")
+    # This takes up to two seconds, which is within the real grace period but not within this test's.
+    wait_until(exporter.has_parked_and_acknowledged, 30, interval=0.2)
     assert exporter.read_findings(after_seconds=2 * GRACE_SECONDS) == []
     event_id = exporter.add("update")
     # The event is older than its handler's run, so it counts as lag slightly before the handler counts as stuck.
