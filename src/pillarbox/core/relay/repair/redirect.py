@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from sqlalchemy import ColumnElement, Connection, Table, bindparam, literal, null, or_, select, text, update
+from sqlalchemy import Connection, bindparam, case, literal, null, or_, select, text, update
 
 from pillarbox.core.relay.repair.sql import check_operator_name, write_audit_records
 from pillarbox.core.relay.repair.unsent import revoke_leases, update_parked
@@ -103,13 +103,16 @@ class Redirect:
         matches = 0
         for table, columns in queries.items():
             is_first_destination = (table.c.destination_no == 0) & (_event.destination == self.old)
+            # With an inner join, PostgreSQL can search all events for a name that it expects to be rare, such as a
+            # misspelled one. The CASE keeps it from turning the outer join into an inner one.
+            may_match = case((or_(is_first_destination, in_json), True), else_=False)
             query = (
                 with_index(columns, table)
                 .add_columns(*table.c["partition_no", "key_hash", "id", "destination_no", "attempts"])
-                .add_columns(_select_from_event(_event.destination, table).label("destination"))
-                .add_columns(_select_from_event(_event.more_destinations, table).label("more_destinations"))
+                .add_columns(_event.destination, _event.more_destinations)
+                .select_from(table.outerjoin(outbox_event, _event.id == table.c.id))
                 .where(table.c.partition_no == partition_no, table.c.id <= highest_id)
-                .where(_select_from_event(or_(is_first_destination, in_json), table))
+                .where(may_match)
                 .order_by(*table.primary_key)
             )
 
@@ -170,14 +173,6 @@ class Redirect:
         write_audit_records(connection, history, "redirect", by=self.by, reason=self.reason)
         action.record(connection, len(rows))
         return len(rows)
-
-
-def _select_from_event(value: ColumnElement[Any], deliveries: Table) -> ColumnElement[Any]:
-    """Return a subquery that looks up each delivery's event by its primary key.
-
-    With a join, PostgreSQL can search all events for a destination that it expects to be rare, such as a wrong name.
-    """
-    return select(value).where(_event.id == deliveries.c.id).correlate(deliveries).scalar_subquery()
 
 
 def _check_new_name(old: str, new: str) -> None:
