@@ -25,6 +25,9 @@ NOT_FOR_PRODUCERS = {
 NOT_FOR_ADD = NOT_FOR_PRODUCERS | {"sqlalchemy.orm", "pydantic", "pillarbox.brokers", "pillarbox.core.inbox"}
 NOT_FOR_THE_APP = NOT_FOR_ADD | {"sqlalchemy", "msgspec", "pillarbox.core", "pillarbox.events"}
 
+MAX_MEGABYTES_AFTER_ADD = 20 if sys.version_info < (3, 12) else 23
+"""Importing SQLAlchemy alone takes 12.4 MB on Python 3.11, and 15.4 MB on Python 3.14."""
+
 
 class Footprint(NamedTuple):
     megabytes: float
@@ -77,7 +80,7 @@ def test_django_loads_each_part_when_it_is_first_used(database_url: str) -> None
 
     assert installed["start"].megabytes - plain["start"].megabytes <= 3
     assert installed["request"].megabytes - plain["request"].megabytes <= 3
-    assert installed["add"].megabytes - plain["request"].megabytes <= 20
+    assert installed["add"].megabytes - plain["request"].megabytes <= MAX_MEGABYTES_AFTER_ADD
 
 
 @pytest.mark.parametrize("statement", ["celery import delay, once", "dramatiq import once, send"])
