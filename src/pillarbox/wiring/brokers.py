@@ -55,7 +55,13 @@ def require_broker(config: Config) -> None:
 
 
 def require_broker_or_tasks(config: Config) -> None:
-    """Raise ConfigError (PB-001) if a relay with these settings could publish nothing."""
+    """Raise ConfigError (PB-001) if a relay with these settings could publish nothing, or has an empty broker."""
+    if config.broker == "" and config.tasks:  # This usually comes from a missing environment variable.
+        raise ConfigError(
+            "The setting `broker` is empty.",
+            fix="Set it to the URL of the broker for events. To send only tasks, leave the setting out.",
+        )
+
     if not (config.broker or config.tasks):
         raise ConfigError(
             "No broker is given, and no application for tasks.",

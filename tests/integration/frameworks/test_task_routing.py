@@ -357,7 +357,8 @@ def test_new_events_applications_and_passwords_do_not_trip_the_guard(
 ) -> None:
     shop = create_app("shop", redis.url)
     add_tasks(harness, shop, 1)
-    drain(harness, tasks=create_app("shop", UNREACHABLE))  # A mistyped address is not recorded.
+    with pytest.raises(errors.BrokerUnavailableError):  # A mistyped address is not recorded.
+        make_relay(harness, tasks=create_app("shop", UNREACHABLE)).run(until_empty=True, outage_timeout=0.1)
     with make_relay(harness, tasks=shop).running():
         wait_until(lambda: harness.states() == {"SENT": 1}, 30)
 

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from inspect import signature
 from typing import Any
 
 import dramatiq
+from dramatiq.brokers.stub import StubBroker
 from dramatiq.middleware import MiddlewareError
 
 from pillarbox.brokers.publishing import BrokerIdentity, Confirmed, Outcome, Rejected
+from pillarbox.brokers.tasks.errors import cause_of_reply, check_writable, is_read_only
 from pillarbox.brokers.tasks.publisher import Send, TaskApplication
 from pillarbox.events.destination import application_name, split_task_destination
 from pillarbox.events.message import Message
+from pillarbox.support import test_mode
 
 
 class DramatiqApplication(TaskApplication):
@@ -29,7 +33,14 @@ class DramatiqApplication(TaskApplication):
 
         self.name = application_name("dramatiq", broker.pillarbox_name)
         self.identity = self._identify_broker()
-        if self._is_rabbitmq and not broker.confirm_delivery:
+        self.is_tested = self._is_redis or self._is_rabbitmq
+
+        if isinstance(broker, StubBroker) and not test_mode.is_enabled():
+            self.problem = (
+                f"{self.name} is a StubBroker, which would keep its messages in the relay's process."
+                " Configure your workers' broker, and restart the relay."
+            )
+        elif self._is_rabbitmq and not broker.confirm_delivery:
             self.problem = (
                 f"{self.name} does not wait for RabbitMQ's confirmations, so a lost message would count as sent."
                 " Create it with RabbitmqBroker(..., confirm_delivery=True)."
@@ -38,7 +49,7 @@ class DramatiqApplication(TaskApplication):
     @contextmanager
     def connect(self, timeout: float) -> Iterator[Send]:
         if self._is_redis:
-            self._broker.client.ping()
+            self._connect_to_redis()
         if not self._is_rabbitmq:
             yield self._send
             return
@@ -48,6 +59,16 @@ class DramatiqApplication(TaskApplication):
             yield self._send
         finally:
             del self._broker.connection
+
+    def _connect_to_redis(self) -> None:
+        client = self._broker.client
+        try:
+            check_writable(client)
+        except Exception:  # noqa: BLE001 - The second attempt reports an error that remains.
+            # After a failover, the pool's connections may still lead to the old primary. The application may be using
+            # some of them, if the relay is embedded.
+            _close_idle_connections(client.connection_pool)
+            check_writable(client)
 
     def _send(self, message: Message) -> Outcome:
         try:
@@ -63,19 +84,32 @@ class DramatiqApplication(TaskApplication):
             self._broker.enqueue(decoded.copy(queue_name=queue))
         except MiddlewareError as error:
             return Rejected(f"a middleware refused it: {type(error).__name__}: {error}")
-        except self._server_errors() as error:
-            return Rejected(f"{type(error).__name__}: {error}", scope="route")
+        except Exception as error:
+            refusal = self._find_refusal(error)
+            if refusal is None:
+                raise
+            return refusal
 
         return Confirmed()
 
-    def _server_errors(self) -> tuple[type[Exception], ...]:
-        """Return the errors with which a reachable server refuses a message, for example if it is out of memory."""
-        if not self._is_redis:
-            return ()
+    def _find_refusal(self, error: Exception) -> Rejected | None:
+        """Return the outcome if a reachable server has refused the message, for example because its queue is full."""
+        if self._is_redis:
+            from redis import ResponseError
 
-        from redis import ResponseError
+            if isinstance(error, ResponseError) and not is_read_only(error):
+                return Rejected(f"{type(error).__name__}: {error}", scope="route")
 
-        return (ResponseError,)
+        if self._is_rabbitmq and isinstance(error, dramatiq.ConnectionClosed):  # Dramatiq wraps all of pika's errors.
+            from pika.exceptions import ChannelClosedByBroker, NackError, UnroutableError
+
+            reply = error.message
+            if isinstance(reply, NackError):
+                return Rejected("RabbitMQ refused the message (nack). The queue may be full.", scope="route")
+            if isinstance(reply, ChannelClosedByBroker | UnroutableError):
+                return Rejected(repr(reply), scope="route", cause=cause_of_reply(reply))
+
+        return None
 
     def _identify_broker(self) -> BrokerIdentity:
         if self._is_rabbitmq:
@@ -93,6 +127,13 @@ class DramatiqApplication(TaskApplication):
         address = getattr(pool, "service_name", None) or options.get("path") or address  # Sentinel, or a Unix socket
         namespace = f"database {options.get('db', 0)}, namespace {self._broker.namespace}"
         return BrokerIdentity("redis", (address,), namespace)
+
+
+def _close_idle_connections(pool: Any) -> None:
+    if "inuse_connections" in signature(pool.disconnect).parameters:
+        pool.disconnect(inuse_connections=False)
+    else:  # The BlockingConnectionPool of older versions of redis-py can only close all its connections.
+        pool.disconnect()
 
 
 def _notices_missing_queue() -> bool:

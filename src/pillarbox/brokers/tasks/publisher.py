@@ -7,9 +7,10 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from typing import Final
 
-from pillarbox.brokers.ordering import publish_one_by_one
+from pillarbox.brokers.ordering import OUT_OF_TIME, publish_one_by_one
 from pillarbox.brokers.publishing import BrokerIdentity, Confirmed, Outcome, Publisher, PublisherCapabilities, Rejected
 from pillarbox.errors import BrokerError, BrokerUnavailableError
 from pillarbox.events.message import Message
@@ -18,7 +19,12 @@ from pillarbox.support.process.background_work import create_thread
 _BATCH_SECONDS: Final = 1.0
 """Tasks are sent one at a time. After this time, the rest wait for the next batch, so that events get their turn."""
 
+_CONNECT_SECONDS: Final = 120.0
+"""The time for the application's client to try all its addresses. pika, for example, needs 15 s to skip one."""
+
 _MAX_UNRESPONSIVE_CONNECTIONS: Final = 8
+
+_Route = tuple[str, str | None]
 
 Send = Callable[[Message], Outcome]
 """Sends one task and returns its outcome. It raises an exception if the connection fails."""
@@ -31,15 +37,17 @@ class TaskApplication(ABC):
         name: The first part of its tasks' destinations, such as ``celery:shop``.
         identity: The broker that it is configured for.
         problem: Why a relay must not send its tasks, and the remedy. Usually empty.
+        is_tested: True if Pillarbox's tests show that this kind of broker has stored each task that counts as sent.
     """
 
     name: str
     identity: BrokerIdentity
     problem: str = ""
+    is_tested: bool = False
 
     @abstractmethod
     def connect(self, timeout: float) -> AbstractContextManager[Send]:
-        """Connect to the broker for the duration of a ``with`` block. ``timeout`` is in seconds."""
+        """Connect to the broker for the duration of a ``with`` block. ``timeout`` is the seconds for each answer."""
 
 
 class TaskPublisher(Publisher):
@@ -47,13 +55,16 @@ class TaskPublisher(Publisher):
 
     The application configures its own client, which may have no timeout. So each connection has a thread, and the
     publisher stops waiting for that thread instead of relying on the client.
+
+    Only `open` waits for longer, up to ``connect_timeout`` seconds. The relay calls it in the background.
     """
 
     capabilities = PublisherCapabilities(scheme="tasks", positions=False, headers=True)
 
-    def __init__(self, application: TaskApplication, timeout: float) -> None:
+    def __init__(self, application: TaskApplication, timeout: float, connect_timeout: float = _CONNECT_SECONDS) -> None:
         self._application = application
         self._timeout = timeout
+        self._connect_timeout = connect_timeout
         self._connection: _Connection | None = None
         self._threads: list[threading.Thread] = []
 
@@ -61,7 +72,7 @@ class TaskPublisher(Publisher):
         return self._application.identity
 
     def open(self) -> None:
-        self._connect()
+        self._connect(self._connect_timeout)
 
     def close(self) -> None:
         connection = self._connection
@@ -70,9 +81,30 @@ class TaskPublisher(Publisher):
             connection.close()
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
-        return publish_one_by_one(messages, unordered, self._send, _BATCH_SECONDS)
+        """Send the tasks. Once a queue has refused a task, its other tasks in this batch wait without being tried.
 
-    def _connect(self) -> _Connection:
+        Each refusal costs a new connection, so the backlog of a full queue would otherwise delay all other messages.
+        """
+        refusals: dict[_Route, Rejected] = {}
+
+        def send_unless_refused(message: Message) -> Outcome:
+            route = _route_of(message)
+            if route in refusals:
+                return refusals[route]
+
+            outcome = self._send(message)
+            if isinstance(outcome, Rejected) and outcome.scope != "event":
+                refusals[route] = replace(outcome, certain=True)  # A task that was not tried never uses an attempt.
+                self.close()  # The broker may have closed the channel or lost the queue. Declare the queue again.
+            return outcome
+
+        outcomes = publish_one_by_one(messages, unordered, send_unless_refused, _BATCH_SECONDS)
+        return [
+            refusals.get(_route_of(message), outcome) if outcome is OUT_OF_TIME else outcome
+            for message, outcome in zip(messages, outcomes, strict=True)
+        ]
+
+    def _connect(self, timeout: float) -> _Connection:
         if self._connection is not None:
             return self._connection
 
@@ -87,7 +119,7 @@ class TaskPublisher(Publisher):
         connection = _Connection(self._application, self._timeout)
         self._threads.append(connection.thread)
         try:
-            connection.open()
+            connection.open(timeout)
         except Exception as error:
             connection.close()
             if isinstance(error, BrokerError):
@@ -98,17 +130,16 @@ class TaskPublisher(Publisher):
         return connection
 
     def _send(self, message: Message) -> Outcome:
-        connection = self._connect()
+        connection = self._connect(self._timeout)
         try:
-            outcome = connection.send(message)
+            return connection.send(message)
         except Exception:
             self.close()
             raise
 
-        # The broker may have closed the channel or lost the queue. A new connection declares the queue again.
-        if isinstance(outcome, Rejected) and outcome.scope != "event":
-            self.close()
-        return outcome
+
+def _route_of(message: Message) -> _Route:
+    return message.destination, message.routing_key
 
 
 class _Connection:
@@ -121,23 +152,23 @@ class _Connection:
         self._answers: queue.SimpleQueue[Outcome | Exception] = queue.SimpleQueue()
         self.thread = create_thread(target=self._run, name="pillarbox-tasks", daemon=True)
 
-    def open(self) -> None:
+    def open(self, timeout: float) -> None:
         self.thread.start()
-        self._wait_for_answer()
+        self._wait_for_answer(timeout)
 
     def send(self, message: Message) -> Outcome:
         self._messages.put(message)
-        return self._wait_for_answer()
+        return self._wait_for_answer(self._timeout)
 
     def close(self) -> None:
         """Let the thread disconnect and end. Do not wait for that, because the broker may not respond."""
         self._messages.put(None)
 
-    def _wait_for_answer(self) -> Outcome:
+    def _wait_for_answer(self, timeout: float) -> Outcome:
         try:
-            answer = self._answers.get(timeout=self._timeout)
+            answer = self._answers.get(timeout=timeout)
         except queue.Empty:
-            raise TimeoutError(f"the broker did not respond within {self._timeout:g} s") from None
+            raise TimeoutError(f"the broker did not respond within {timeout:g} s") from None
 
         if isinstance(answer, Exception):
             raise answer

@@ -60,6 +60,10 @@ def relay(
         return Result(report, None, ExitCode.UNAVAILABLE, _explain_not_empty(report))
     if interval:
         relays.record_interval(interval)
+
+    missing_broker = relays.explain_missing_broker() if until_empty and report["remaining"] else ""
+    if missing_broker:
+        return Result(report, None, ExitCode.UNAVAILABLE, f"Not empty: {missing_broker}.")
     if until_empty and (report["remaining"] or report.get("dead")):
         return Result(report, None, ExitCode.FAILED, _explain_not_empty(report))
 

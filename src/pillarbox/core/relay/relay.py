@@ -48,9 +48,9 @@ class Relay(ABC):
         publish until you run ``pillarbox switch-broker``.
 
         Args:
-            until_empty: Return as soon as no event is ready to be published. The relay still waits for an outage to
-                end, but raises all other errors, such as denied access and missing tables. It does not prune
-                old events. Defaults to False.
+            until_empty: Return as soon as no event is ready to be published. The relay still waits for an outage of
+                any of its brokers to end, but raises all other errors, such as denied access and missing tables. It
+                does not prune old events. Defaults to False.
             outage_timeout: The maximum number of seconds to wait for an unavailable broker. If it is set, the relay
                 also raises unexpected errors instead of restarting. Defaults to waiting indefinitely.
             restart_on_any_error: Also restart after an error that waiting cannot resolve, instead of raising it.
@@ -129,7 +129,7 @@ class Relay(ABC):
     @property
     @abstractmethod
     def broker_reachable(self) -> bool:
-        """False from the start of a broker outage until the broker answers again."""
+        """False while the broker for events or a broker for tasks has an outage, until it answers again."""
 
 
 @dataclass(slots=True)

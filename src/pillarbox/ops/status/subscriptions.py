@@ -121,7 +121,8 @@ def add_outdated_broker(facts: Facts, resolve_broker: Callable[[], ResolvedBroke
 
 
 def _is_down_for_all_relays(facts: Facts) -> bool:
-    return {relay.state for relay in facts.active_relays()} == {"broker-outage"}
+    relays = facts.active_relays()
+    return bool(relays) and all(relay.state == "broker-outage" and relay.cause != "one-broker" for relay in relays)
 
 
 def _is_retired(consumer: ConsumerFacts, retired_at: datetime | None, facts: Facts) -> bool:

@@ -43,12 +43,12 @@ class Candidate(NamedTuple):
     role: Role
     wants_partitions: bool = True
     state: str | None = None
-    has_published: bool = False  # The broker has confirmed an event since the relay became active.
+    has_published: bool = False  # Since it became active, it has published without waiting for any broker.
     host: str = ""
 
     @property
     def is_failing(self) -> bool:
-        """True if the relay cannot reach the broker, or if its database account lacks a privilege."""
+        """True if the relay cannot reach one of its brokers, or if its database account lacks a privilege."""
         return self.state in ("broker-outage", "refused")
 
     @property

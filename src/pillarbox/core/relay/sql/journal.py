@@ -51,7 +51,7 @@ class RelayState(NamedTuple):
 
     name: Literal["working", "standby", "broker-outage", "database-outage", "refused", "stalled", "wrong-broker"]
     reason: str = ""
-    cause: str | None = None  # See `OutageTracker.cause`.
+    cause: str | None = None  # See `OutageTracker.cause`. "one-broker" means that the relay uses its other brokers.
 
 
 @dataclass(eq=False)

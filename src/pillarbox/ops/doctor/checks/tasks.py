@@ -10,7 +10,7 @@ from pillarbox.brokers.tasks.publisher import TaskApplication, TaskPublisher
 from pillarbox.core.relay.sql.broker_registry import TaskBrokers, check_task_brokers, read_task_brokers
 from pillarbox.errors import BrokerError, BrokerMismatchError, ObjectImportError
 from pillarbox.events.destination import is_task, split_task_destination
-from pillarbox.ops.doctor.checks import check, failed, passed, unknown
+from pillarbox.ops.doctor.checks import check, failed, passed, unknown, warned
 from pillarbox.ops.doctor.context import REQUEST_TIMEOUT, CheckContext, NotApplicableError
 from pillarbox.ops.doctor.report import Evidence
 from pillarbox.support.text.i18n import gettext
@@ -57,10 +57,18 @@ def _check_application(context: CheckContext, application: TaskApplication, reco
         return failed(error.message, error.fix)
 
     context.failures.raise_if_unavailable_or_timed_out(application)
+    publisher = TaskPublisher(application, REQUEST_TIMEOUT, connect_timeout=context.options.timeout)
     try:
-        with closing(TaskPublisher(application, REQUEST_TIMEOUT)) as publisher:
+        with closing(publisher):
             publisher.open()
     except BrokerError as error:
         return context.failures.record(error).evidence
 
-    return passed(f"{application.name} can connect to {application.identity}")
+    text = f"{application.name} can connect to {application.identity}"
+    if not application.is_tested:
+        return warned(
+            f"{text}, but Pillarbox is untested with this kind of broker, so a lost task might count as sent",
+            "Use RabbitMQ or Redis, or SQS with Celery. Otherwise, test that the client reports a lost task.",
+        )
+
+    return passed(text)

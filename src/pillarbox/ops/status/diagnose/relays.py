@@ -57,7 +57,11 @@ def check_reported_errors(facts: Facts) -> Iterator[Finding]:
             reporting_relays = [last_active]
 
     relays_by_cause: dict[str, list[RelayFacts]] = defaultdict(list)
+    has_waiting_destination = any(hold.mode == "outage" for hold in facts.holds)
     for relay in reporting_relays:
+        if relay.cause == "one-broker" and has_waiting_destination:
+            continue  # The finding of each destination shows which broker is unavailable.
+
         if relay.state == "wrong-broker":
             relays_by_cause["wrong-broker"].append(relay)
         elif relay.cause == "access-denied":
