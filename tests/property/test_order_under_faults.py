@@ -1,4 +1,4 @@
-"""Randomized rounds show that events keep their order, are never lost, and take effect once.
+"""Randomized rounds show that events and tasks keep their order, are never lost, and take effect once.
 
 Set ``PILLARBOX_PROPERTY_SEED=1234`` to run only that round. The seed does not determine the interleaving of threads, so
 reproducing a failure may take several attempts. To run more, use ``python -m tests.support.rounds.runner mysql 1 200``.

@@ -59,7 +59,8 @@ def require_broker_or_tasks(config: Config) -> None:
     if config.broker == "" and config.tasks:  # This usually comes from a missing environment variable.
         raise ConfigError(
             "The setting `broker` is empty.",
-            fix="Set it to the URL of the broker for events. To send only tasks, leave the setting out.",
+            fix=f"{advise_setting('broker', 'kafka://host:9092')} To send only tasks, remove the setting and"
+            " its environment variable.",
         )
 
     if not (config.broker or config.tasks):

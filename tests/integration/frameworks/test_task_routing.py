@@ -15,9 +15,12 @@ from types import SimpleNamespace
 import dramatiq
 import pytest
 from celery import Celery, group
+from dramatiq.brokers.rabbitmq import RabbitmqBroker
 from dramatiq.brokers.redis import RedisBroker
+from dramatiq.brokers.stub import StubBroker
 from kombu import Exchange as KombuExchange
 from kombu import Queue
+from kombu.transport import memory
 from sqlalchemy.orm import sessionmaker
 
 from pillarbox import Consumer, Event, Exchange, Pillarbox, RelaySettings, errors, relay_for
@@ -41,9 +44,11 @@ from pillarbox_lab.proxy import FaultProxy
 from services.waiting import wait_until
 from tests.support.cli.fixtures import inline as inline
 from tests.support.cli.processes import Finished, Inline
+from tests.support.docs.broker_tools import open_channel
 from tests.support.relay.outbox_harness import FAST_SETTINGS, OutboxHarness, findings, open_outbox_harness
 from tests.support.relay.running import running
 from tests.support.relay_intervals import with_intervals
+from tests.support.servers.rabbitmq_management import Management
 from tests.support.servers.redis_server import OwnRedis, own_redis
 
 UNREACHABLE = "redis://127.0.0.1:1"
@@ -174,6 +179,19 @@ def test_a_relay_refuses_to_start_without_a_broker_and_an_application(harness: O
         Pillarbox(harness.app)
 
 
+def test_an_empty_broker_is_refused_beside_an_application(
+    harness: OutboxHarness, create_app: CreateApp, inline: Inline
+) -> None:
+    app = create_app("shop", UNREACHABLE)
+    with pytest.raises(errors.ConfigError, match="`broker` is empty"):
+        relay_for(harness.url, "", tasks=app)
+
+    inline.monkeypatch.setitem(sys.modules, "shop", SimpleNamespace(app=app))
+    environment = {"PILLARBOX_DATABASE": harness.url, "PILLARBOX_TASKS": "shop:app"}
+    assert inline.run("relay", "--until-empty", env=environment).code == 0
+    assert inline.run("relay", "--until-empty", env=environment | {"PILLARBOX_BROKER": ""}).code == 3
+
+
 def test_delay_refuses_celerys_fallback_application(harness: OutboxHarness) -> None:
     script = (
         "import statistics, sys; from celery import shared_task; from sqlalchemy import create_engine;"
@@ -282,7 +300,13 @@ def test_what_a_relay_cannot_send_waits_with_a_remedy_while_the_rest_continues(
 
 
 @pytest.mark.parametrize(
-    ("url", "remedy"), [("azureservicebus://", "install the missing package"), ("memory://", "Set Celery's broker_url")]
+    ("url", "remedy"),
+    [
+        ("azureservicebus://", "install the missing package"),
+        ("memory://", "Set Celery's broker_url"),
+        (f"{UNREACHABLE};memory://", "Set Celery's broker_url"),
+        ("confluentkafka://127.0.0.1:1", "transport for Kafka, which does not check the broker's answer"),
+    ],
 )
 def test_tasks_for_an_unusable_broker_wait_while_events_continue(
     harness: OutboxHarness, create_app: CreateApp, monkeypatch, url: str, remedy: str
@@ -297,6 +321,28 @@ def test_tasks_for_an_unusable_broker_wait_while_events_continue(
     ((error,),) = harness.sql("SELECT error FROM pillarbox_parked")
     assert remedy in error
     assert_no_attempt_was_used(harness)
+
+
+def test_celerys_transport_for_google_pub_sub_is_refused(create_app: CreateApp) -> None:
+    class PubSubTransport(memory.Transport):  # Kombu's own class needs Google's client library.
+        driver_type = "gcpubsub"
+
+    (application,) = load_applications([create_app("shop", None, broker_transport=PubSubTransport)]).values()
+    assert "Google Pub/Sub" in application.problem
+
+
+@pytest.mark.parametrize("is_test", [True, False], ids=["in-tests", "in-production"])
+def test_a_stub_broker_gets_tasks_only_in_tests(harness: OutboxHarness, monkeypatch, is_test: bool) -> None:
+    monkeypatch.setattr("pillarbox.support.test_mode.is_enabled", lambda: is_test)
+    broker = StubBroker()
+    pillarbox_dramatiq.configure(broker)
+    with harness.app.begin() as connection:
+        pillarbox_dramatiq.send(connection, dramatiq.actor(lambda: None, actor_name="bill", broker=broker))
+
+    drain(harness, tasks=broker)
+
+    assert harness.states() == {"SENT" if is_test else "RETRY": 1}
+    assert is_test or "is a StubBroker" in findings(harness)["no-broker"]
 
 
 def test_a_relay_whose_application_has_another_broker_takes_nothing_until_the_switch(
@@ -576,6 +622,51 @@ def test_events_continue_while_the_broker_of_tasks_is_frozen(
     assert redis.client.llen("celery" if library == "celery" else "dramatiq:default") >= 4
 
 
+@pytest.mark.parametrize("library", ["celery", "dramatiq"])
+def test_a_full_queue_delays_only_its_own_tasks(
+    harness: OutboxHarness, rabbitmq_url: str, create_app: CreateApp, library: str
+) -> None:
+    app = create_app("shop", rabbitmq_url)
+    broker = RabbitmqBroker(url=rabbitmq_url, confirm_delivery=True)
+    pillarbox_dramatiq.configure(broker)
+    actors = {
+        queue: dramatiq.actor(lambda: None, actor_name=queue, queue_name=queue, broker=broker)
+        for queue in ("full", "mail")
+    }
+
+    def add_to(queue: str, count: int) -> None:
+        with harness.app.begin() as connection:
+            for _ in range(count):
+                if library == "celery":
+                    delay(connection, app.signature("bill", queue=queue))
+                else:
+                    pillarbox_dramatiq.send(connection, actors[queue])
+
+    add_to("full", 1)
+    drain(harness, tasks=[app, broker])  # This declares the queue.
+    management = Management.of(rabbitmq_url)
+    management.set_policy("full", max_length=1, overflow="reject-publish")
+
+    add_to("full", 500)
+    add_to("mail", 2)
+    harness.add(2)
+    with make_relay(harness, harness.broker, [app, broker], batch=50).running() as relay:
+        wait_until(lambda: harness.states() == {"SENT": 5, "RETRY": 500}, 60)
+        (finding,) = Monitor(harness.engine).status().findings
+
+        assert relay.stats.unknown == 0
+        assert relay.stats.claimed < 2 * 500, "the relay has read the tasks again and again, to try each of them"
+        assert relay.health().ready
+        assert (finding.cause, finding.subject.rpartition("/")[2]) == ("destination-rejects", "full")
+        assert_no_attempt_was_used(harness)
+
+        management.set_policy("full", max_length=1000)
+        wait_until(lambda: harness.states() == {"SENT": 505}, 90)
+
+    with open_channel(rabbitmq_url) as channel:
+        assert channel.queue_declare("full", passive=True).method.message_count == 501
+
+
 class SlowlyFailingPublisher(Publisher):
     """The first event breaks the connection, but only after the relay would take the failure for a timeout."""
 
@@ -792,6 +883,18 @@ def test_status_says_that_it_has_checked_neither_the_workers_nor_the_consumers(
     assert "whether workers run the tasks that were sent to celery:shop/celery" in not_checked
     assert "whether events are handled: no consumer was found" in not_checked
     assert "no broker URL" in facts.broker_problem
+
+
+def test_the_doctor_calls_any_other_kind_of_broker_untested(
+    harness: OutboxHarness, create_app: CreateApp, tmp_path
+) -> None:
+    folders = dict.fromkeys(("data_folder_in", "data_folder_out", "control_folder"), str(tmp_path))
+    app = create_app("shop", "filesystem://", broker_transport_options=folders)
+
+    (result,) = examine(Config(database=harness.url, tasks=app), Options(only=["task-brokers"])).results
+
+    assert result.verdict == "warn"
+    assert "untested" in result.evidence[0].text
 
 
 def test_the_doctor_passes_only_an_application_that_a_relay_could_use(

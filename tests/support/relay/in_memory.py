@@ -33,8 +33,8 @@ def message(key: str | None, number: int, destination: str = "orders") -> Messag
     )
 
 
-def messages(keys: int, each: int) -> list[Message]:
-    return [message(f"k{number % keys}", number) for number in range(keys * each)]
+def messages(keys: int, each: int, destination: str = "orders") -> list[Message]:
+    return [message(f"k{number % keys}", number, destination) for number in range(keys * each)]
 
 
 def make_relay(outbox: MemoryOutbox, publisher: MemoryPublisher, name: str = "a", **overrides: object) -> RelayRunner:

@@ -19,6 +19,7 @@ from pillarbox.core.relay.sql.wakeup import CommitWatcher
 from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.events.message import Message
 from pillarbox.support.config.retry import RetryPolicy
+from tests.support.relay.outbox_forms import OutboxForm
 from tests.support.relay.process_harness import RelayHarness
 from tests.support.relay_intervals import settings_with_intervals
 
@@ -41,6 +42,7 @@ def running_relay(
     lease: float = 3.0,
     locks: int = 5,
     applications: Mapping[str, TaskApplication] | None = None,
+    form: OutboxForm | None = None,
     **overrides: Any,
 ) -> Iterator[RelayRunner]:
     """Run a polling relay in a thread for the duration of the block."""
@@ -55,6 +57,9 @@ def running_relay(
         create_watcher=partial(CommitWatcher, engine),
         applications=applications or {},
     )
+    if form is not None:
+        relay = form.apply(relay)
+
     with running(relay, name):
         yield relay
 

@@ -3,13 +3,15 @@
 import threading
 import time
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from random import Random
 from typing import NamedTuple
 
 from pillarbox.brokers.ordering import MessageBatch, OrderingKey
 from pillarbox.brokers.publishing import (
+    BrokerIdentity,
     Confirmed,
     InFlightBatch,
     Outcome,
@@ -20,6 +22,8 @@ from pillarbox.brokers.publishing import (
     Unknown,
     Withheld,
 )
+from pillarbox.brokers.tasks.publisher import Send, TaskApplication
+from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.message import Message
 from tests.support.rounds.faults import FaultInjector, crashed_publisher_error
 
@@ -34,13 +38,14 @@ class Arrival(NamedTuple):
 
 @dataclass(frozen=True)
 class FaultRates:
-    """The probability of each fault. ``outage`` and ``slow`` apply to a whole call, the others to each message."""
+    """The probability of each fault. The outages and ``slow`` apply to a whole call, the others to each message."""
 
     retryable: float = 0.0
     permanent: float = 0.0
     unknown: float = 0.0
     destination_outage: float = 0.0
     outage: float = 0.0
+    long_outage: float = 0.0  # The broker also refuses connections for a while.
     slow: float = 0.0
 
 
@@ -53,6 +58,7 @@ def random_fault_rates(rng: Random) -> FaultRates:
         unknown=0.04 * factor,
         destination_outage=0.02 * factor,
         outage=0.04 * factor,
+        long_outage=0.03 * factor,
         slow=0.1 * factor,
     )
 
@@ -103,12 +109,25 @@ class FaultyPublisher(Publisher):
         # This capability determines whether the relay's batches span few partitions or many.
         self.capabilities = self.capabilities._replace(one_in_flight_per_key=random.random() < 0.5)
         self._in_flight: list[set[OrderingKey | None]] = []
+        self._down_until = 0.0
+
+    def open(self) -> None:
+        if self._is_in_long_outage():
+            raise BrokerUnavailableError("long outage")
+
+    def _is_in_long_outage(self) -> bool:
+        if time.monotonic() >= self._down_until and self._occurs(self._rates.long_outage):
+            self._broker.count("long outage")
+            self._down_until = time.monotonic() + self._random.random() * 0.5
+        return time.monotonic() < self._down_until
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
         """Publish the messages and inject random faults."""
         if self._occurs(self._rates.slow):
             self._broker.count("slow response")
             time.sleep(self._random.random() * 0.1)
+        if self._is_in_long_outage():
+            return [Unavailable("long outage")] * len(messages)
         if self._occurs(self._rates.outage):
             self._broker.count("outage")
             return [Unavailable("outage")] * len(messages)
@@ -165,3 +184,26 @@ class FaultyPublisher(Publisher):
 
     def _occurs(self, probability: float) -> bool:
         return not self._broker.faults_stopped and self._random.random() < probability
+
+
+class FaultyApplication(TaskApplication):
+    """One relay's application for tasks. Its broker fails independently of the relay's other brokers."""
+
+    def __init__(self, name: str, publisher: FaultyPublisher) -> None:
+        self.name = name
+        self.identity = BrokerIdentity("faulty")
+        self._publisher = publisher
+
+    @contextmanager
+    def connect(self, timeout: float) -> Iterator[Send]:
+        self._publisher.open()
+        yield lambda message: self._publisher.publish([message])[0]
+
+
+def create_applications(broker: Broker, injector: FaultInjector, random: Random) -> dict[str, FaultyApplication]:
+    """Return the applications of the writers' tasks."""
+    applications = {}
+    for name in ("celery:shop", "dramatiq:default"):
+        publisher = FaultyPublisher(broker, injector, random_fault_rates(random), Random(random.random()))
+        applications[name] = FaultyApplication(name, publisher)
+    return applications

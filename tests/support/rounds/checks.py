@@ -1,5 +1,6 @@
 """The invariants that must hold at the end of a round."""
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator
 from random import Random
@@ -122,7 +123,8 @@ def check_inbox_effects(engine: Engine, arrivals: list[Arrival], random: Random)
 
 def _apply(connection, arrival: Arrival) -> None:  # type: ignore[no-untyped-def]
     message = arrival.message
-    if Inbox(message.destination).once(connection, message.event_id):
+    consumer = re.sub("[:/]", "-", message.destination)
+    if Inbox(consumer).once(connection, message.event_id):
         connection.exec_driver_sql(
             f"INSERT INTO effect VALUES ('{message.destination}', '{message.event_id}', {arrival.offset:d})"
         )

@@ -18,7 +18,7 @@ from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.support import faultpoints
 from pillarbox_lab.processes.child import LabConnection, Task
 from tests.support.relay_intervals import settings_with_intervals
-from tests.support.rounds.broker import FaultyPublisher, random_fault_rates
+from tests.support.rounds.broker import FaultyPublisher, create_applications, random_fault_rates
 from tests.support.rounds.faults import FaultInjector
 from tests.support.rounds.file_broker import FileBroker
 
@@ -78,6 +78,7 @@ def relay(task: Task, lab: LabConnection) -> None:
         settings,
         create_watcher=partial(CommitWatcher, engine),
         crash_detector=store.crash_detector,
+        applications=create_applications(broker, injector, random),
     )
     signal.signal(signal.SIGTERM, lambda *_: child_relay.stop())
     lab.report("up")

@@ -119,7 +119,11 @@ class Round:
         for _ in range(rng.randint(1, 3)):
             self._add_relay()
         keys = rng.choice((1, 2, 3, 3, 6))
-        writers = [Writer(self._harness, Random(rng.random()), keys, self._log) for _ in range(rng.randint(2, 3))]
+        task_share = rng.choice((0.0, 0.05, 0.5))
+        writer_count = rng.randint(2, 3)
+        writers = [
+            Writer(self._harness, Random(rng.random()), keys, task_share, self._log) for _ in range(writer_count)
+        ]
         threads = [writer.start(rng.randint(3, 7)) for writer in writers]
         for _ in range(rng.randint(1, 4)):
             time.sleep(rng.random() * 0.25)

@@ -11,7 +11,7 @@ from pillarbox.core.relay.sql.wakeup import CommitWatcher
 from pillarbox.core.relay.store import CrashDetector
 from pillarbox.support.config.relay import RelaySettings
 from pillarbox.support.process.clock import SystemClock
-from tests.support.rounds.broker import Broker, FaultyPublisher, random_fault_rates
+from tests.support.rounds.broker import Broker, FaultyPublisher, create_applications, random_fault_rates
 from tests.support.rounds.faults import FaultInjector, FaultyStore, SuspendedClock
 from tests.support.rounds.harnesses import Harness
 from tests.support.rounds.rounds import FaultKind
@@ -60,6 +60,7 @@ class ThreadRelay:
             clock=clock,
             create_watcher=create_watcher,
             crash_detector=detector,
+            applications=create_applications(broker, self._injector, random),
         )
         self._raised: BaseException | None = None
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)

@@ -12,6 +12,7 @@ from tests.support.rounds.harnesses import AGGREGATES, UNORDERED, Harness, new_i
 
 OCCURRED_AT = datetime(2026, 1, 1, tzinfo=UTC)
 DESTINATIONS = ("orders", "audit", "mail")
+TASK_QUEUES = ("celery:shop/mail", "celery:shop/bills", "dramatiq:default/mail")
 
 
 class RollBack(Exception):
@@ -21,13 +22,16 @@ class RollBack(Exception):
 class Writer:
     """An application that writes events. ``rolled_back`` has the IDs of the events that it rolled back."""
 
-    def __init__(self, harness: Harness, random: Random, keys: int, log: Callable[[str], None]) -> None:
+    def __init__(
+        self, harness: Harness, random: Random, keys: int, task_share: float, log: Callable[[str], None]
+    ) -> None:
         self.rolled_back: set[str] = set()
         self.late = 0
         self.lost = 0
         self._harness = harness
         self._random = random
         self._keys = keys
+        self._task_share = task_share
         self._log = log
 
     def start(self, transactions: int) -> threading.Thread:
@@ -67,6 +71,7 @@ class Writer:
                 raise RollBack
 
     def _message(self, key: str | None) -> Message:
-        destination = self._random.choice(DESTINATIONS)
+        is_task = self._random.random() < self._task_share
+        destination = self._random.choice(TASK_QUEUES if is_task else DESTINATIONS)
         kind = UNORDERED if self._random.random() < 0.15 else "t"
         return Message(new_id(), kind, 1, None, None, key, OCCURRED_AT, None, "text/plain", b"{}", destination, None)

@@ -78,3 +78,19 @@ def own_redis(extra: str = "", package: str = REDIS) -> Iterator[OwnRedis]:
             yield server
         finally:
             server.kill()
+
+
+@contextmanager
+def own_sentinel(primary: OwnRedis) -> Iterator[OwnRedis]:
+    """Start a temporary Sentinel that reports this server as the primary named "shop"."""
+    with tempfile.TemporaryDirectory(prefix="pillarbox-sentinel-", ignore_cleanup_errors=True) as folder:
+        sentinel = OwnRedis(Path(folder), REDIS)
+        configuration = Path(folder, "sentinel.conf")
+        lines = ["bind 127.0.0.1", f"port {sentinel.port}", f"sentinel monitor shop 127.0.0.1 {primary.port} 2"]
+        configuration.write_text("\n".join(lines))
+        try:
+            sentinel.process.spawn([sentinel.program, configuration, "--sentinel"])
+            sentinel.process.wait(lambda: bool(ping(sentinel.port)), seconds=60)
+            yield sentinel
+        finally:
+            sentinel.kill()

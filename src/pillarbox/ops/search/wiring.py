@@ -96,7 +96,7 @@ def _check_outbox(config: Config) -> None:
 
 
 def _broker_access(config: Config, timeout: int) -> BrokerAccess | None:
-    if config.broker is None:
+    if not config.broker:
         return None
 
     broker = resolve_broker(config)

@@ -128,6 +128,11 @@ def load(
         for key, _ in _flatten(layer):
             sources[key] = _describe_source(name, key)
 
+    # An empty variable counts as not set. But a relay with tasks would then start, and leave all events waiting.
+    broker_variable = environ.get(environment_variable("broker"))
+    if merged.get("tasks") and broker_variable is not None:
+        merged.setdefault("broker", "")
+
     if path and not explicit_path:
         used_from_file = {key: value for key, value in _flatten(merged) if sources.get(key) == file_source}
         _check_runs_no_code(path, used_from_file)

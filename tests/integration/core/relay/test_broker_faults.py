@@ -21,6 +21,7 @@ from services.access import bootstrap_of, unique
 from services.process import ServiceError
 from services.waiting import wait_until
 from tests.support.relay.order import in_topic
+from tests.support.relay.outbox_forms import OutboxForm
 from tests.support.relay.process_harness import RelayHarness
 from tests.support.relay.running import find_delivery_problems, running_relay
 from tests.support.servers.kafka_broker import kafka_broker
@@ -44,6 +45,12 @@ class ProxiedBroker(NamedTuple):
 def proxied(request: pytest.FixtureRequest) -> Iterator[ProxiedBroker]:
     with _rabbitmq(request) if request.param == "rabbitmq" else _kafka() as broker:
         yield broker
+
+
+@pytest.fixture(params=["only-events", "events-after-a-task"])
+def form(request: pytest.FixtureRequest) -> OutboxForm:
+    """These brokers are for events. ``test_task_brokers.py`` has the faults of the brokers for tasks."""
+    return OutboxForm(request.param)
 
 
 @contextmanager
@@ -100,10 +107,11 @@ def counted_failures(harness: RelayHarness) -> int:
 
 
 @contextmanager
-def relay_through_proxy(harness: RelayHarness, proxied: ProxiedBroker, lease: float = LEASE) -> Iterator[Relay]:
-    with running_relay(
-        harness.url, make_publisher(proxied.url, timeout=lease / 3), lease=lease, batch=500
-    ) as active_relay:
+def relay_through_proxy(
+    harness: RelayHarness, proxied: ProxiedBroker, form: OutboxForm, lease: float = LEASE
+) -> Iterator[Relay]:
+    publisher = make_publisher(proxied.url, timeout=lease / 3)
+    with running_relay(harness.url, publisher, lease=lease, form=form, batch=500) as active_relay:
         yield active_relay
 
 
@@ -111,10 +119,10 @@ def relay_through_proxy(harness: RelayHarness, proxied: ProxiedBroker, lease: fl
 @pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
 @pytest.mark.long
 def test_broker_that_responds_late_or_never_loses_no_events_and_keeps_their_order(
-    harness: RelayHarness, proxied: ProxiedBroker
+    harness: RelayHarness, proxied: ProxiedBroker, form: OutboxForm
 ) -> None:
     """The broker freezes for longer than a lease, then its responses are dropped, then it refuses connections."""
-    with relay_through_proxy(harness, proxied) as active_relay:
+    with relay_through_proxy(harness, proxied, form) as active_relay:
         for fault in (proxied.proxy.freeze, proxied.proxy.drop_responses, proxied.proxy.refuse):
             add_backlog(harness, proxied, 500)
             sent = harness.sent()
@@ -132,7 +140,12 @@ def test_broker_that_responds_late_or_never_loses_no_events_and_keeps_their_orde
 @pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
 @pytest.mark.long
 def test_backlog_is_published_in_full_batches_after_an_outage_and_no_attempt_is_counted(
-    harness: RelayHarness, proxied: ProxiedBroker, count: int, seconds: float, monkeypatch: pytest.MonkeyPatch
+    harness: RelayHarness,
+    proxied: ProxiedBroker,
+    form: OutboxForm,
+    count: int,
+    seconds: float,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     batch_sizes: list[int] = []
     submit = Sender.submit
@@ -145,7 +158,7 @@ def test_backlog_is_published_in_full_batches_after_an_outage_and_no_attempt_is_
     add_backlog(harness, proxied, count // 2)
     # A publish that times out on a working broker does count as an attempt. A new Kafka producer can need a second
     # for its first batch, so the timeout must be well above that.
-    with relay_through_proxy(harness, proxied, lease=3 * LEASE) as active_relay:
+    with relay_through_proxy(harness, proxied, form, lease=3 * LEASE) as active_relay:
         wait_until(lambda: harness.sent() > count // 4, 60, "sending")
         proxied.proxy.refuse()
         add_backlog(harness, proxied, count - harness.waiting())

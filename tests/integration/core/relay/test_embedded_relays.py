@@ -15,11 +15,15 @@ from pillarbox.ops.doctor.connection_estimate import estimate_for_relays
 from pillarbox.support.process.cpu_budget import CpuBudget
 from pillarbox_lab.proxy import FaultProxy
 from services.waiting import wait_until
+from tests.support.relay.failures import key_in_partition
+from tests.support.relay.outbox_forms import OutboxForm
+from tests.support.relay.outbox_forms import form as form
 from tests.support.relay.process_harness import KEYS, RelayHarness
 from tests.support.relay.running import find_delivery_problems, running
 from tests.support.servers.own_pgbouncer import own_pgbouncer
 
 PARTITIONS = 16
+ONLY_EVENTS = OutboxForm("only-events")
 
 
 class Worker(NamedTuple):
@@ -41,9 +45,12 @@ def start(harness: RelayHarness, broker: MemoryPublisher) -> Iterator[Start]:
     """Start an embedded relay, and wait until it has registered."""
     with ExitStack() as workers:
 
-        def start(publisher: MemoryPublisher = broker, url: str = harness.url, **settings: Any) -> Worker:
+        def start(
+            publisher: MemoryPublisher = broker, url: str = harness.url, form: OutboxForm = ONLY_EVENTS, **settings: Any
+        ) -> Worker:
             stack = workers.enter_context(ExitStack())
-            relay = stack.enter_context(relay_for(url, publisher, RelaySettings(**settings)).running())
+            relay = form.apply(relay_for(url, publisher, RelaySettings(**settings)))
+            stack.enter_context(relay.running())
             wait_until(lambda: relay.health().details["moved_seconds_ago"] is not None)
             return Worker(relay, stack.close)
 
@@ -75,9 +82,11 @@ def test_each_standby_is_ready_and_keeps_one_connection(harness: RelayHarness, s
 
 @pytest.mark.parametrize("database_name", ["postgres", "mysql", "sqlite"], indirect=True)
 def test_embedded_relays_give_way_while_a_standalone_relay_runs(
-    harness: RelayHarness, broker: MemoryPublisher, start: Start
+    harness: RelayHarness, broker: MemoryPublisher, start: Start, form: OutboxForm
 ) -> None:
-    workers, standalone = [start(), start()], relay_for(harness.url, broker)
+    harness.destination = form.destination
+    workers = [start(form=form), start(form=form)]
+    standalone = form.apply(relay_for(harness.url, broker))
     with harness.load(0.05):
         wait_until(lambda: workers[0].relay.stats.sent)
         with running(standalone, "standalone"):
@@ -91,26 +100,49 @@ def test_embedded_relays_give_way_while_a_standalone_relay_runs(
     assert len(broker.arrived) == harness.sent(), "a handover caused duplicates"
 
 
-def test_a_standby_replaces_a_relay_that_alone_cannot_reach_the_broker(harness: RelayHarness, start: Start) -> None:
+def test_a_standby_replaces_a_relay_that_alone_cannot_reach_the_broker(
+    harness: RelayHarness, start: Start, form: OutboxForm
+) -> None:
+    harness.destination = form.destination
     unreachable = MemoryPublisher()
     unreachable.down = True
-    first, _ = start(unreachable), start()
+    first, _ = start(unreachable, form=form), start(form=form)
     harness.add(*KEYS)
     wait_until(lambda: harness.sent() == len(KEYS) and first.is_standby(), 30)
     assert first.relay.health().ready
 
 
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
+def test_relays_do_not_take_turns_while_none_reaches_the_broker_of_a_task(harness: RelayHarness, start: Start) -> None:
+    """The second relay publishes events, but that must not count as evidence that it can replace the first one."""
+    unreachable = MemoryPublisher()
+    unreachable.down = True
+    tasks = OutboxForm("tasks")
+    workers = [start(unreachable, form=tasks), start(unreachable, form=tasks)]
+
+    harness.destination = tasks.destination
+    harness.add(key_in_partition(0))  # Otherwise, the first relay would keep this partition.
+    harness.destination = "orders"
+    with harness.load(0.05):
+        wait_until(lambda: all(worker.relay.stats.sent and not worker.relay.broker_reachable for worker in workers), 30)
+        sent = workers[1].relay.stats.sent
+        wait_until(lambda: workers[1].relay.stats.sent > sent + 100, 60)  # This spans a few elections.
+
+        assert [worker.relay.stats.acquired for worker in workers] == [PARTITIONS, PARTITIONS // 2]
+
+
+@pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
 @pytest.mark.parametrize("cut_off_hosts", ["aaa", pytest.param("aabb", marks=pytest.mark.long)])
 def test_a_host_that_reaches_the_broker_takes_over_from_hosts_that_do_not(
-    harness: RelayHarness, start: Start, cut_off_hosts: str
+    harness: RelayHarness, start: Start, cut_off_hosts: str, form: OutboxForm
 ) -> None:
+    harness.destination = form.destination
     for host in cut_off_hosts:
         unreachable = MemoryPublisher()
         unreachable.down = True
         with patch("socket.gethostname", return_value=host):
-            start(unreachable, lease=6)
-    connected = start(lease=6)
+            start(unreachable, form=form, lease=6)
+    connected = start(form=form, lease=6)
     harness.add(*KEYS)
     wait_until(lambda: harness.sent() == len(KEYS) and connected.owns_everything(), 60)
 

@@ -3,6 +3,7 @@
 import threading
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from typing import NoReturn
 
 import pytest
@@ -155,6 +156,28 @@ def test_events_without_a_broker_wait_even_before_the_first_task() -> None:
 
     assert isinstance(outcome, Rejected)
     assert (outcome.scope, outcome.certain, outcome.cause) == ("destination", True, "no-broker")
+
+
+def test_a_queue_that_has_refused_a_task_is_not_tried_again_in_that_batch() -> None:
+    full = Rejected("the queue is full", scope="route")
+    tried = []
+
+    def send(message: Message) -> Outcome:
+        tried.append(message)
+        return full if message.destination == "celery:shop/mail" else Confirmed()
+
+    class Refusing(Shop):
+        @contextmanager
+        def connect(self, timeout: float) -> Iterator[Send]:
+            yield send
+
+    first, second = task(), task()
+    other_queue = task()._replace(destination="celery:shop/bills")
+    with closing(TaskPublisher(Refusing(), timeout=FOREVER)) as publisher:
+        outcomes = publisher.publish([first, second, other_queue])
+
+    assert tried == [first, other_queue]
+    assert outcomes == [full, replace(full, certain=True), Confirmed()]
 
 
 def test_a_late_confirmation_is_not_taken_for_that_of_the_next_task() -> None:

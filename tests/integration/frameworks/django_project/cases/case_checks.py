@@ -5,10 +5,12 @@ from types import SimpleNamespace
 from unittest import mock
 
 from django.core.checks import run_checks
+from django.core.management import call_command
 from django.test import TestCase, override_settings
 from shop import consumers
 
 import pillarbox
+from pillarbox.errors import ConfigError
 from pillarbox.frameworks.django import Consumer
 
 
@@ -22,7 +24,10 @@ class Checks(TestCase):
     def test_missing_or_misspelled_settings_are_reported_with_a_fix(self):
         assert check_output() == ""
         for settings, expected in [
-            ({}, 'PILLARBOX["BROKER"] is not set'),
+            ({}, 'No Celery application was found, and PILLARBOX["BROKER"] is not set'),
+            ({}, 'set PILLARBOX["TASKS"]'),
+            ({"BROKER": "", "TASKS": ["shop"]}, 'PILLARBOX["BROKER"] is empty'),
+            ({"BROKER": None, "TASKS": ["shop"]}, 'PILLARBOX["BROKER"] is empty'),
             ("amqp://", "not a dict"),
             ({"broker": "memory:"}, "Did you mean BROKER?"),
             ({"BROKER": "kafak://host"}, "pillarbox.PB-002"),
@@ -33,6 +38,14 @@ class Checks(TestCase):
         ]:
             with override_settings(PILLARBOX=settings):
                 assert expected in check_output(), check_output()
+
+    def test_only_a_project_without_the_setting_sends_only_tasks(self):
+        with override_settings(PILLARBOX={"TASKS": ["shop"]}):
+            assert check_output() == ""
+
+        with override_settings(PILLARBOX={"BROKER": " ", "TASKS": ["shop"]}):
+            with self.assertRaisesMessage(ConfigError, 'PILLARBOX["BROKER"] is empty'):
+                call_command("pillarbox", "relay", "--until-empty")
 
     def test_two_apps_may_share_a_consumer_but_not_its_name(self):
         second = SimpleNamespace(__spec__=consumers.__spec__, stock=consumers.stock)

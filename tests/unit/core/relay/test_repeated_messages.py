@@ -1,49 +1,18 @@
-"""The broker timeout of a relay that runs until the outbox is empty, and the rate limit for repeated log messages."""
+"""The rate limit for repeated log messages."""
 
 from __future__ import annotations
 
 import logging
-import threading
 from weakref import WeakSet
 
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Rejected
-from pillarbox.core.relay.runner import RelayRunner
-from pillarbox.errors import BrokerUnavailableError
 from pillarbox.support.text.logs import LOG_REPEAT_INTERVAL, MAX_LOG_SUBJECTS, LogRateLimiter
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
-from pillarbox_lab.memory_store.store import MemoryStore
 from services.waiting import wait_until
-from tests.support.relay.in_memory import make_relay, message, messages, running, settings
-
-
-def relay_with_pending_events(publisher: MemoryPublisher) -> RelayRunner:
-    outbox = MemoryOutbox()
-    outbox.add(messages(3, 1))
-    return RelayRunner(MemoryStore(outbox, relay_id="a", lease=3.0), publisher, settings())
-
-
-def test_until_empty_run_fails_after_the_outage_timeout() -> None:
-    publisher = MemoryPublisher()
-    publisher.down = True
-    relay = relay_with_pending_events(publisher)
-    with pytest.raises(BrokerUnavailableError, match=r"unreachable for 0 s\. The remaining events stay in the outbox"):
-        relay.run(until_empty=True, outage_timeout=0.3)
-    assert relay.stats.outages == 1
-    assert relay.stats.dead == 0
-
-
-def test_until_empty_run_succeeds_when_the_broker_recovers_in_time() -> None:
-    publisher = MemoryPublisher()
-    publisher.down = True
-    relay = relay_with_pending_events(publisher)
-    recovery = threading.Timer(0.2, lambda: setattr(publisher, "down", False))
-    recovery.start()
-    relay.run(until_empty=True, outage_timeout=20)
-    recovery.join()
-    assert len(publisher.arrived) == 3
+from tests.support.relay.in_memory import make_relay, message, running
 
 
 def test_repeated_message_is_logged_once_a_minute_with_the_suppressed_count() -> None:
