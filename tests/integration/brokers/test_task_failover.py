@@ -1,7 +1,6 @@
 """A task reaches every address that the application's own client would reach, and the doctor agrees."""
 
 import socket
-import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -25,6 +24,7 @@ from pillarbox.frameworks.celery import delay
 from pillarbox.ops.doctor import Options, examine
 from pillarbox.support.config import Config
 from pillarbox_lab.ports import free_port
+from pillarbox_lab.proxy import FaultProxy
 from services.waiting import wait_until
 from tests.support.deadlines import FOREVER
 from tests.support.docs.broker_tools import open_channel
@@ -194,18 +194,20 @@ def test_tasks_follow_a_failover_in_which_the_old_primary_keeps_its_connections(
     assert successor.client.llen("celery" if library == "celery" else "dramatiq:default") == 20
 
 
-def test_events_continue_while_a_client_tries_its_addresses(harness: OutboxHarness, primary: OwnRedis) -> None:
-    may_connect = threading.Event()
-    actor = dramatiq_actor(RedisBroker(url=primary.url, redis_connect_func=lambda _: may_connect.wait(FOREVER)))
+def test_events_continue_while_a_client_is_still_connecting(
+    harness: OutboxHarness, stack: ExitStack, primary: OwnRedis
+) -> None:
+    proxy = stack.enter_context(FaultProxy("127.0.0.1", primary.port))
+    proxy.freeze()
+    actor = dramatiq_actor(RedisBroker(url=f"{proxy.through(primary.url)}?socket_timeout={FOREVER}"))
     add_tasks(harness, actor, 1)
 
     with make_relay(harness, actor).running() as relay:
-        try:
-            wait_until(lambda: not relay.broker_reachable)
-            harness.add(3)
-            wait_until(lambda: harness.arrived == [1, 2, 3])
-        finally:
-            may_connect.set()
+        wait_until(lambda: not relay.broker_reachable)
+        harness.add(3)
+        wait_until(lambda: harness.arrived == [1, 2, 3])
+
+        proxy.thaw()
         wait_until(lambda: harness.states() == {"SENT": 4})
 
 

@@ -11,6 +11,7 @@ import pytest
 from pillarbox import RelaySettings, Topic
 from pillarbox.brokers import BrokerIdentity, Confirmed, Message, Outcome, Publisher, Rejected, Unavailable, Unknown
 from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.brokers.ordering import OUT_OF_TIME
 from pillarbox.brokers.publishing import InFlightBatch, Withheld
 from pillarbox.brokers.tasks.publisher import Send, TaskApplication, TaskPublisher
 from pillarbox.core.relay.routing import Router
@@ -18,6 +19,7 @@ from pillarbox.core.relay.sql.broker_registry import BrokerGuard
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox_lab.conformance.publisher_harness import message
 from tests.support.deadlines import FOREVER
+from tests.support.fake_clock import FakeClock
 
 REFUSED = Rejected("the broker refused it")
 
@@ -158,12 +160,18 @@ def test_events_without_a_broker_wait_even_before_the_first_task() -> None:
     assert (outcome.scope, outcome.certain, outcome.cause) == ("destination", True, "no-broker")
 
 
-def test_a_queue_that_has_refused_a_task_is_not_tried_again_in_that_batch() -> None:
+@pytest.mark.parametrize("has_time_left", [True, False])
+def test_a_queue_that_has_refused_a_task_is_not_tried_again_in_that_batch(
+    has_time_left: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = FakeClock()
+    monkeypatch.setattr("pillarbox.brokers.ordering.time", clock)
     full = Rejected("the queue is full", scope="route")
     tried = []
 
     def send(message: Message) -> Outcome:
         tried.append(message)
+        clock.advance(0 if has_time_left else 60)
         return full if message.destination == "celery:shop/mail" else Confirmed()
 
     class Refusing(Shop):
@@ -176,8 +184,8 @@ def test_a_queue_that_has_refused_a_task_is_not_tried_again_in_that_batch() -> N
     with closing(TaskPublisher(Refusing(), timeout=FOREVER)) as publisher:
         outcomes = publisher.publish([first, second, other_queue])
 
-    assert tried == [first, other_queue]
-    assert outcomes == [full, replace(full, certain=True), Confirmed()]
+    assert second not in tried
+    assert outcomes == [full, replace(full, certain=True), Confirmed() if has_time_left else OUT_OF_TIME]
 
 
 def test_a_late_confirmation_is_not_taken_for_that_of_the_next_task() -> None:

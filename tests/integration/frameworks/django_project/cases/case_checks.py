@@ -43,9 +43,11 @@ class Checks(TestCase):
         with override_settings(PILLARBOX={"TASKS": ["shop"]}):
             assert check_output() == ""
 
-        with override_settings(PILLARBOX={"BROKER": " ", "TASKS": ["shop"]}):
-            with self.assertRaisesMessage(ConfigError, 'PILLARBOX["BROKER"] is empty'):
-                call_command("pillarbox", "relay", "--until-empty")
+        with (
+            override_settings(PILLARBOX={"BROKER": " ", "TASKS": ["shop"]}),
+            self.assertRaisesMessage(ConfigError, 'PILLARBOX["BROKER"] is empty'),
+        ):
+            call_command("pillarbox", "relay", "--until-empty")
 
     def test_two_apps_may_share_a_consumer_but_not_its_name(self):
         second = SimpleNamespace(__spec__=consumers.__spec__, stock=consumers.stock)
