@@ -9,7 +9,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
+
+import redis
 
 from pillarbox.brokers.redis.client import Command, RedisClient, RedisUrl, parse_info, to_dict
 from pillarbox.errors import BrokerUnavailableError
@@ -17,6 +20,7 @@ from pillarbox.support.text.wording import counted
 
 _ACCEPT_LOSS: Final = "To accept that a crash of the server loses events, add durable=no to the URL."
 _SYNC_ALWAYS: Final = "CONFIG SET appendonly yes appendfsync always no-appendfsync-on-rewrite no"
+_STOP_EVICTING: Final = "CONFIG SET maxmemory-policy noeviction"
 _CONFIG_NAMES: Final = ("appendfsync", "no-appendfsync-on-rewrite", "proto-max-bulk-len", "maxmemory-policy")
 
 
@@ -77,16 +81,63 @@ def find_problems(settings: ServerSettings, url: RedisUrl) -> Iterator[Problem]:
         yield from _check_persistence(settings)
 
 
+def read_task_broker_settings(client: redis.Redis) -> ServerSettings:
+    """Read the settings through the client of Celery or Dramatiq. Omit those that the server refuses to show."""
+    info: dict[str, Any] = {}
+    with suppress(redis.ResponseError):
+        info |= client.info()
+
+    config: dict[str, Any] = {}
+    with suppress(redis.ResponseError):
+        for name in _CONFIG_NAMES:  # Before Redis 7, the command takes one name.
+            config |= client.config_get(name)
+
+    # Neither library sends WAITAOF.
+    return ServerSettings({name: str(value) for name, value in info.items()}, config, has_waitaof=False)
+
+
+def find_task_broker_problems(settings: ServerSettings) -> Iterator[Problem]:
+    """Yield the settings with which a server loses tasks in normal operation, or many tasks in a crash."""
+    policy = settings.maxmemory_policy
+    if policy and _evicts_any_key(policy):
+        text = f"maxmemory-policy is {policy}, so the server can evict whole queues"
+        yield Problem(text, _describe_change(_STOP_EVICTING))
+
+    if settings.info.get("aof_enabled") == "0":
+        yield Problem("appendonly is off, so a crash loses sent tasks", _describe_change(_SYNC_ALWAYS))
+    elif settings.config.get("appendfsync") == "no":
+        yield Problem("appendfsync is no, so a power failure loses sent tasks", _describe_change(_SYNC_ALWAYS))
+
+
+def find_task_broker_risks(settings: ServerSettings) -> Iterator[Problem]:
+    """Yield the settings with which a crash or a failover can lose the newest tasks."""
+    syncs_writes = settings.info.get("aof_enabled") == "1" and settings.config.get("appendfsync", "no") != "no"
+    if syncs_writes and not _syncs_before_replying(settings):
+        text = "the server can reply before a write is on disk, so a power failure can lose the newest tasks"
+        yield Problem(text, _describe_change(_SYNC_ALWAYS))
+
+    replicas = int(settings.info.get("connected_slaves", 0))
+    if replicas:
+        yield Problem(
+            f"the server has {counted(replicas, 'replica')}, so a failover can lose the newest tasks",
+            'After a failover, follow "Send lost tasks again" in docs/guides/celery.md.',
+        )
+
+
 def _check_eviction(policy: str | None) -> Iterator[Problem]:
     if policy is None:
         yield Problem(
             "the server hides its maxmemory-policy, so it may evict whole streams",
             "Turn off eviction in your provider's settings, and then add maxmemory_policy=noeviction to the URL.",
         )
-    # The volatile-* policies only evict keys that have an expiry time, and Pillarbox sets none.
-    elif policy != "noeviction" and not policy.startswith("volatile-"):
+    elif _evicts_any_key(policy):
         text = f"maxmemory-policy is {policy}, so the server can evict whole streams"
-        yield Problem(text, _describe_change("CONFIG SET maxmemory-policy noeviction"))
+        yield Problem(text, _describe_change(_STOP_EVICTING))
+
+
+def _evicts_any_key(policy: str) -> bool:
+    # The volatile-* policies only evict keys that have an expiry time. Streams and task queues have none.
+    return policy != "noeviction" and not policy.startswith("volatile-")
 
 
 def _check_replicas(info: Mapping[str, str], required: int | None) -> Iterator[Problem]:

@@ -70,6 +70,10 @@ class DramatiqApplication(TaskApplication):
             _close_idle_connections(client.connection_pool)
             check_writable(client)
 
+    @contextmanager
+    def open_redis_client(self, timeout: float) -> Iterator[Any]:
+        yield self._broker.client
+
     def _send(self, message: Message) -> Outcome:
         try:
             decoded = dramatiq.Message.decode(message.payload)

@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 from pillarbox.brokers.ordering import OUT_OF_TIME, publish_one_by_one
 from pillarbox.brokers.publishing import BrokerIdentity, Confirmed, Outcome, Publisher, PublisherCapabilities, Rejected
@@ -48,6 +48,10 @@ class TaskApplication(ABC):
     @abstractmethod
     def connect(self, timeout: float) -> AbstractContextManager[Send]:
         """Connect to the broker for the duration of a ``with`` block. ``timeout`` is the seconds for each answer."""
+
+    @abstractmethod
+    def open_redis_client(self, timeout: float) -> AbstractContextManager[Any]:
+        """Provide a redis-py client for the broker's primary server. The type of ``identity`` must be ``redis``."""
 
 
 class TaskPublisher(Publisher):

@@ -23,7 +23,7 @@ from pillarbox.support.text.i18n import gettext
 def task_brokers(context: CheckContext) -> Iterator[Evidence]:
     """Connect to the broker of each application that has tasks, and compare that broker with the outbox's record.
 
-    This uses the setting `tasks` of this process. It does not check that the broker keeps a task through a crash.
+    This uses the setting `tasks` of this process. `redis-settings` checks that Redis keeps a task through a crash.
     """
     names = (destination.name for destination in context.recent_destinations)
     in_use = {split_task_destination(name)[0] for name in names if is_task(name)}
