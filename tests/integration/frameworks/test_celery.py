@@ -10,6 +10,7 @@ import kombu
 import pytest
 from celery import Task, chord, group
 from celery.app.trace import build_tracer
+from celery.exceptions import Ignore
 from sqlalchemy import make_url, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.ext.horizontal_shard import ShardedSession
@@ -66,7 +67,7 @@ def check_tasks_in_worker(database, broker, backend, folder):
             assert wait_for_result(described).items() >= {**expected, "inherited": False}.items()
             now, later = time.time(), commit(describe.s(0).set(countdown=1))
             disconnected = commit(app.tasks["disconnect"])
-            expired, retried = commit(double.s(-2).set(expires=0.001)), commit(flaky)
+            expired, retried = commit(double.s(-2).set(countdown=2, expires=2)), commit(flaky)
             gathered = commit(chord([double.s(5), double.s(6)], describe.s()))
             named = double.s(7).set(task_id="order-7", link=double.s())
             assert wait_for_result(commit(named)) == 14
@@ -199,6 +200,55 @@ def test_a_task_that_is_acknowledged_early_causes_a_warning(app):
     app.tasks["double"].acks_late = False
     with pytest.warns(PillarboxWarning, match="task_acks_late"):
         assert run_as_worker(app.tasks["double"], 1) == 2
+
+
+def test_each_call_that_a_task_makes_to_a_function_with_once_runs(app, engine):
+    @app.task(shared=False)
+    def double_all():
+        return [app.tasks["double"].run(number) for number in (1, 2)]
+
+    assert run_as_worker(double_all) == [2, 4]
+    assert logged_work(engine) == ["1", "2"]
+
+
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
+def test_without_a_result_backend_ignore_commits_unless_it_must_stop_a_chain(app, engine):
+    @app.task(shared=False)
+    @once("stock")
+    def stop(label, session):
+        session.execute(log_work(label))
+        raise Ignore
+
+    with pytest.raises(errors.InvalidConsumerError, match="result_backend"):
+        run_as_worker(stop, "in a chain", chain=[app.tasks["double"].si(1)])
+    run_as_worker(stop, "alone")
+    with pytest.raises(Ignore):
+        stop("called directly")
+
+    assert logged_work(engine) == ["alone", "called directly"]
+
+
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
+def test_a_task_cannot_store_a_call_of_itself_that_would_be_skipped(app):
+    @app.task(bind=True, shared=False)
+    @once("stock")
+    def repeat(self, task_id, session):
+        delay(session, self.s(None).set(task_id=task_id))
+
+    with pytest.raises(errors.InvalidConsumerError, match="its own task ID"):
+        run_as_worker(repeat, "t-1")
+    assert run_as_worker(repeat, "t-2") is None
+
+
+def test_only_a_task_without_once_can_be_replaced_even_in_eager_mode(app, engine):
+    def forward(self):
+        return self.replace(app.tasks["double"].si(4))
+
+    with pytest.raises(errors.InvalidConsumerError, match="cannot call replace"):
+        app.task(once("stock")(forward), name="with once", bind=True, shared=False).apply(throw=True)
+    assert logged_work(engine) == []
+
+    assert app.task(forward, bind=True, shared=False).apply(throw=True).result == 8
 
 
 def swallow_an_error(session):

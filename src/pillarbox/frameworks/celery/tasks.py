@@ -2,17 +2,10 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Coroutine
-from contextlib import AbstractContextManager
-from contextvars import ContextVar
 from typing import Any, Final, NamedTuple, overload
-from uuid import NAMESPACE_OID, uuid5
 
-from celery import Celery, Signature, Task, current_task, states
-from celery.backends.base import DisabledBackend
-from celery.backends.rpc import RPCBackend
-from celery.exceptions import Ignore, Retry
+from celery import Celery, Signature, Task, chunks, current_task
 from sqlalchemy.orm import Session, scoped_session
 
 from pillarbox.core.inbox.deduplication import Inbox
@@ -20,30 +13,16 @@ from pillarbox.core.inbox.once import Function, OnceHandler, SessionFactory, che
 from pillarbox.core.outbox.after_commit import after_commit
 from pillarbox.core.outbox.outbox import Outbox, OutgoingEvent, run_in_session
 from pillarbox.db.application.sessions import AsyncTarget, Target
-from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.errors import (
     ConfigError,
-    DatabaseError,
-    InvalidConsumerError,
     InvalidEventError,
-    PillarboxWarning,
 )
-from pillarbox.events.ids import storable_id
-from pillarbox.frameworks.celery.capture import capture_events, walk_signatures
-
-DATABASE_RETRY_SECONDS: Final = 3
-"""The delay before a task is sent again if writing its inbox record or committing its transaction failed."""
+from pillarbox.frameworks.celery.capture import capture_events, clone_signature, walk_signatures
+from pillarbox.frameworks.celery.running import run_once
 
 _USE_A_PLAIN_TASK: Final = (
     "Send a plain task through the outbox instead, and call this task's delay() from inside that task."
 )
-
-_running_once_task_id: ContextVar[str | None] = ContextVar("pillarbox.frameworks.celery.task_id", default=None)
-"""The ID of the task that is running under ``@once``. If that task calls another task with ``other.run()``, both have
-the same Celery request ID. A call whose request ID equals this value is an inner call, not a duplicate."""
-
-InboxTransaction = Callable[[list[str]], AbstractContextManager[list[str]]]
-"""Opens a transaction, records task IDs in the inbox, yields the IDs that are new, and commits when the block ends."""
 
 
 class _AppConfig(NamedTuple):
@@ -136,7 +115,7 @@ def make_signature(task: Task | Signature, args: tuple[Any, ...], kwargs: dict[s
             raise InvalidEventError(
                 f"delay() takes a {task.subtask_type} without arguments.", fix="Pass the arguments to its tasks."
             )
-        return task.clone(args, kwargs)
+        return clone_signature(task, args, kwargs)
 
     if isinstance(task, Task):
         return task.signature(args, kwargs)
@@ -166,7 +145,7 @@ def submit(
         return task_id
 
     task_id, events = capture_events(signature)
-    if not events and not signature.subtask_type:
+    if not events and not signature.subtask_type and not isinstance(signature, chunks):
         raise ConfigError(
             f"The apply_async() of {signature.task} returned without sending the task, so nothing was stored.",
             fix=_USE_A_PLAIN_TASK,
@@ -215,8 +194,9 @@ def _check_task_class(signature: Signature) -> None:
 def once(consumer: str, sessions: SessionFactory | None = None) -> Callable[[Function], Function]:
     """Run a task in a transaction, at most once for each task ID. Put this decorator below ``@app.task``.
 
-    A parameter named ``session`` receives the transaction's session. If the task raises an exception, its inbox record
-    is rolled back with its writes, so a retry runs normally.
+    A parameter named ``session`` receives the transaction's session. If the task raises an exception other than
+    Celery's ``Ignore``, its inbox record is rolled back with its writes, so a retry runs normally. The task cannot call
+    ``replace()``.
 
     Args:
         consumer: The name under which task IDs are recorded in the inbox.
@@ -255,107 +235,3 @@ def once(consumer: str, sessions: SessionFactory | None = None) -> Callable[[Fun
         return handler.wraps(run)
 
     return decorate
-
-
-def run_once(consumer: str, transaction: InboxTransaction, work: Callable[[], Any]) -> Any:
-    """Run the current task's ``work``. For a duplicate, give Celery the result of the first run instead."""
-    task = current_task
-    # A direct call, or a call from inside another @once task, has no task ID of its own and is not deduplicated.
-    if not task or task.request.called_directly or task.request.id in (None, _running_once_task_id.get()):
-        with transaction([]):
-            return work()
-
-    if not task.request.is_eager and not (task.acks_late and task.reject_on_worker_lost):
-        warnings.warn(
-            f"{task.name} will be lost if its worker crashes. Set task_acks_late and task_reject_on_worker_lost.",
-            PillarboxWarning,
-            stacklevel=1,
-        )
-
-    task_errors: list[Exception] = []
-
-    def run_and_record_errors() -> Any:
-        token = _running_once_task_id.set(task.request.id)
-        try:
-            return work()
-        except Exception as error:
-            task_errors.append(error)
-            raise
-        finally:
-            _running_once_task_id.reset(token)
-
-    try:
-        return _run_unless_duplicate(task, consumer, transaction, run_and_record_errors)
-    except Exception as error:
-        if error in task_errors or task.request.is_eager or not _is_transient(task, error):
-            raise
-
-        # The inbox insert or the commit failed, outside the task's code. Celery would discard the failed task, so
-        # send it again, without counting a retry.
-        task.signature_from_request(countdown=DATABASE_RETRY_SECONDS, retries=task.request.retries).apply_async()
-        raise Retry(exc=error, when=DATABASE_RETRY_SECONDS) from error
-
-
-def _is_transient(task: Task, error: Exception) -> bool:
-    backend_errors = getattr(task.backend, "connection_errors", ())
-    if isinstance(error, (DatabaseError, *backend_errors)):
-        return True
-
-    causes = (error, error.__cause__)
-    return any(cause is not None and classify_error(cause) is not ErrorKind.UNKNOWN for cause in causes)
-
-
-def _run_unless_duplicate(task: Task, consumer: str, transaction: InboxTransaction, work: Callable[[], Any]) -> Any:
-    task_id = storable_id(str(task.request.id))
-    # The result backend keeps a second copy of the task's result under this ID. See `_back_up_result`.
-    backup_id = str(uuid5(NAMESPACE_OID, f"{consumer} {task_id}"))
-
-    with transaction([task_id]) as new_ids:
-        if new_ids:
-            result = work()
-            if isinstance(result, Retry):  # The task returned self.retry(throw=False). Raise it to roll back.
-                raise result
-
-            _back_up_result(task, backup_id, result)
-            return result
-
-    # The inbox already contained the task ID, so this call is a duplicate.
-    if not _backend_stores_results(task):
-        return None
-
-    if task.backend.get_state(task.request.id) == states.SUCCESS:
-        # Celery stores SUCCESS only after it has sent the task's callbacks and the next task of its chain.
-        # Ignore prevents Celery from sending them again.
-        raise Ignore
-
-    return task.backend.get_result(backup_id)
-
-
-def _back_up_result(task: Task, backup_id: str, result: Any) -> None:
-    """Store the result before the commit.
-
-    The worker may crash after the commit, before Celery gives the result to the next task. The task is then delivered
-    again as a duplicate and does not run, so it returns this stored result.
-    """
-    request = task.request
-    if result is None or request.is_eager:
-        return
-
-    next_in_chain = (request.chain or ())[-1:]  # Celery stores the rest of a chain in reverse order.
-    callbacks = request.callbacks or ()
-    follow_ups = [*next_in_chain, *callbacks, request.chord]
-    next_task_needs_result = any(follow_up and not follow_up.get("immutable") for follow_up in follow_ups)
-
-    if _backend_stores_results(task):
-        if next_task_needs_result or not request.ignore_result:
-            data = result.model_dump(mode="json") if hasattr(result, "model_dump") else result  # A Pydantic model.
-            task.backend.store_result(backup_id, data, states.SUCCESS)
-    elif next_task_needs_result:
-        raise InvalidConsumerError(
-            f"{task.name} passes its result to another task, but the result would be lost in a crash.",
-            fix="Set a result_backend other than rpc://, or use .si() so that the next task ignores the result.",
-        )
-
-
-def _backend_stores_results(task: Task) -> bool:
-    return not task.request.is_eager and not isinstance(task.backend, (DisabledBackend, RPCBackend))

@@ -13,7 +13,8 @@ from pillarbox.core.inbox.deduplication import Inbox
 from pillarbox.core.inbox.once import Function, OnceRecords, check_function
 from pillarbox.errors import ConfigError, HandlerEndedTransactionError
 from pillarbox.frameworks.celery.capture import walk_signatures
-from pillarbox.frameworks.celery.tasks import make_signature, run_once, submit
+from pillarbox.frameworks.celery.running import run_once
+from pillarbox.frameworks.celery.tasks import make_signature, submit
 from pillarbox.frameworks.django import conf, outbox
 from pillarbox.frameworks.django.transactions import borrow_connection, require_atomic
 from pillarbox.support import faultpoints
@@ -100,7 +101,8 @@ def _check_application_name(app: Any) -> None:
 def once(consumer: str, *, using: conf.Using = None) -> Callable[[Function], Function]:
     """Make a Celery task take effect only once per task ID, even if it is delivered again.
 
-    The task runs in an ``atomic`` block together with its inbox record. Any exception rolls both back.
+    The task runs in an ``atomic`` block together with its inbox record. Any exception other than Celery's ``Ignore``
+    rolls both back. The task cannot call ``replace()``.
 
     Args:
         consumer: The name under which the inbox records are stored.

@@ -10,8 +10,8 @@ from pillarbox.brokers.tasks.discovery import load_applications
 from pillarbox.brokers.tasks.publisher import TaskApplication
 from pillarbox.core.relay.sql.broker_registry import read_task_brokers
 from pillarbox.errors import BrokerUnavailableError, ObjectImportError
-from pillarbox.events.destination import is_task, split_task_destination
 from pillarbox.ops.doctor.checks import failed, passed, unknown, warned
+from pillarbox.ops.doctor.checks.tasks import find_applications_in_use
 from pillarbox.ops.doctor.context import REQUEST_TIMEOUT, CannotCheckError, CheckContext
 from pillarbox.ops.doctor.report import Evidence
 from pillarbox.support.process.background_work import create_thread
@@ -32,11 +32,8 @@ def list_applications_on_redis(context: CheckContext) -> list[TaskApplication]:
         return []
 
     records = context.outbox.query_tables(read_task_brokers, on_redis)
-    destinations = [destination.name for destination in context.recent_destinations]
-    in_use = {*records, *(split_task_destination(name)[0] for name in destinations if is_task(name))}
-
-    # Django finds a project's Celery application even if it sends only events through the outbox.
-    return [on_redis[name] for name in sorted(on_redis) if name in in_use or not context.config.broker]
+    in_use = find_applications_in_use(context, on_redis, records)
+    return [on_redis[name] for name in sorted(on_redis) if name in in_use]
 
 
 def check_task_redis(context: CheckContext, application: TaskApplication) -> Iterator[Evidence]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import closing
 
 from pillarbox.brokers.tasks.discovery import load_applications
@@ -25,8 +25,6 @@ def task_brokers(context: CheckContext) -> Iterator[Evidence]:
 
     This uses the setting `tasks` of this process. `redis-settings` checks that Redis keeps a task through a crash.
     """
-    names = (destination.name for destination in context.recent_destinations)
-    in_use = {split_task_destination(name)[0] for name in names if is_task(name)}
     try:
         applications = load_applications(context.config.tasks)
     except ObjectImportError as error:
@@ -34,8 +32,7 @@ def task_brokers(context: CheckContext) -> Iterator[Evidence]:
         return
 
     records = context.outbox.query_tables(read_task_brokers, applications)
-    # Django finds a project's Celery application even if it sends only events through the outbox.
-    in_use |= {name for name in applications if name in records or not context.config.broker}
+    in_use = find_applications_in_use(context, applications, records)
     if not in_use:
         raise NotApplicableError("the outbox has no tasks")
 
@@ -45,6 +42,15 @@ def task_brokers(context: CheckContext) -> Iterator[Evidence]:
         else:
             text = f"the outbox has tasks of {name}, but the setting `tasks` does not name that application"
             yield unknown(text, "export PILLARBOX_TASKS=MODULE  # as for `celery -A`; every relay needs it too")
+
+
+def find_applications_in_use(context: CheckContext, configured: Iterable[str], records: TaskBrokers) -> set[str]:
+    """Return the names of the applications that send tasks through the outbox."""
+    names = (destination.name for destination in context.recent_destinations)
+    with_recent_tasks = {split_task_destination(name)[0] for name in names if is_task(name)}
+
+    # Django finds a project's Celery application even if it sends only events through the outbox.
+    return with_recent_tasks | {name for name in configured if name in records or not context.config.broker}
 
 
 def _check_application(context: CheckContext, application: TaskApplication, records: TaskBrokers) -> Evidence:
