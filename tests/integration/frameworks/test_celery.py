@@ -10,8 +10,8 @@ import kombu
 import pytest
 from celery import Task, chord, group
 from celery.app.trace import build_tracer
-from celery.exceptions import Ignore
-from sqlalchemy import make_url, text
+from celery.exceptions import Ignore, Retry
+from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session, sessionmaker
@@ -238,6 +238,23 @@ def test_a_task_cannot_store_a_call_of_itself_that_would_be_skipped(app):
     with pytest.raises(errors.InvalidConsumerError, match="its own task ID"):
         run_as_worker(repeat, "t-1")
     assert run_as_worker(repeat, "t-2") is None
+
+
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
+def test_without_its_database_a_task_is_sent_again_whatever_its_class_does(engine, tmp_path):
+    class NeedsDatabase(Task):
+        def apply_async(self, *args, **options):
+            raise OSError("the database is down")
+
+    with application(engine, "memory://") as app, app.connection() as connection:
+
+        @app.task(base=NeedsDatabase, shared=False)
+        @once("stock", sessionmaker(create_engine("postgresql+psycopg://127.0.0.1:1/shop")))
+        def reserve(): ...
+
+        with pytest.raises(Retry):
+            run_as_worker(reserve, delivery_info={"exchange": "", "routing_key": tmp_path.name})
+        assert connection.SimpleQueue(tmp_path.name).get_nowait().headers["id"] == "t-1"
 
 
 def test_only_a_task_without_once_can_be_replaced_even_in_eager_mode(app, engine):

@@ -87,7 +87,7 @@ def read_task_broker_settings(client: redis.Redis) -> ServerSettings:
     with suppress(redis.ResponseError):
         info |= client.info()
 
-    config: dict[str, Any] = {}
+    config: dict[Any, Any] = {}
     with suppress(redis.ResponseError):
         for name in _CONFIG_NAMES:  # Before Redis 7, the command takes one name.
             config |= client.config_get(name)

@@ -87,7 +87,7 @@ def run_once(consumer: str, transaction: InboxTransaction, work: Callable[[], An
 
         # The inbox insert or the commit failed, outside the task's code. Celery would discard the failed task, so
         # send it again, without counting a retry.
-        task.signature_from_request(countdown=DATABASE_RETRY_SECONDS, retries=task.request.retries).apply_async()
+        _send_again(task)
         raise Retry(exc=error, when=DATABASE_RETRY_SECONDS) from error
     finally:
         delivery.is_running = False
@@ -150,6 +150,12 @@ def _raise_ignore(result: Any) -> Any:
     if isinstance(result, Ignore):
         raise result
     return result
+
+
+def _send_again(task: Task) -> None:
+    """Send the task straight to the broker. Its class may override ``apply_async`` to use the failing database."""
+    signature = task.signature_from_request(countdown=DATABASE_RETRY_SECONDS, retries=task.request.retries)
+    Task.apply_async(task, signature.args, signature.kwargs, **signature.options)
 
 
 def _find_time_limit(error: BaseException | None) -> BaseException | None:
