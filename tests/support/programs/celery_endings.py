@@ -71,8 +71,8 @@ def note(label):
 
 @shared_task(track_started=False)
 @with_django.once("endings")
-def part():
-    transaction.on_commit(lambda: time.sleep(0.5))  # The duplicate arrives before Celery has stored SUCCESS.
+def part(seconds):
+    transaction.on_commit(lambda: time.sleep(seconds))  # A duplicate arrives before Celery has stored SUCCESS.
     return 1
 
 
@@ -86,14 +86,15 @@ def migrate_and_send():
     call_command("migrate", verbosity=0)
     execute_in_django("CREATE TABLE work_log (label text)")
 
-    parts = chord([part.si(), part.si()], note.si("end of the chord"))
+    # If both runs of the first part were counted, the chord's counter would reach zero before the slow part ends.
+    parts = chord([part.si(0.5), part.si(3)], note.si("end of the chord"))
     tracked_parts = chord([tracked_part.si(), tracked_part.si()], note.si("").set(task_id="tracked-chord"))
-    send(parts, times=2)
+    send(parts, repeat_first=True)
     send(tracked_parts)
 
     for name, task in (("django", in_django), ("sqlalchemy", in_sqlalchemy)):
         ignored = task.si("ignore").set(task_id=f"{name}:ignore") | note.si(f"after {name}:ignore")
-        send(ignored, times=2)
+        send(ignored, repeat_first=True)
 
         for ending in ("replace", "reject", "requeue", "unraised-retry", "resend-and-ignore"):
             send(task.si(ending).set(task_id=f"{name}:{ending}"))
@@ -102,11 +103,13 @@ def migrate_and_send():
         send(task.si("hard-limit").set(task_id=f"{name}:hard-limit", time_limit=1))
 
 
-def send(signature, times=1):
-    """Send a call's messages as a relay does. A relay that crashes sends them twice."""
+def send(signature, *, repeat_first=False):
+    """Send a call's messages as a relay does. A relay that crashes sends some of them twice."""
     _, events = capture_events(signature)
+    if repeat_first:
+        events.insert(0, events[0])
+
     with closing(TaskPublisher(CeleryApplication(current_app), timeout=30)) as publisher:
         for event, to, _ in events:
             message = to_message(event, to, event_id=uuid4(), occurred_at=datetime.now(UTC))
-            for _ in range(times):
-                publisher.publish([message])
+            publisher.publish([message])
