@@ -1,9 +1,10 @@
-"""Read the signature of a user's function on every supported Python version."""
+"""Inspect functions and the call stack on every supported Python version."""
 
 from __future__ import annotations
 
 import inspect
 import sys
+import traceback
 from collections.abc import Callable
 
 
@@ -14,3 +15,10 @@ def signature_of(function: Callable[..., object]) -> inspect.Signature:
 
         return inspect.signature(function, annotation_format=Format.FORWARDREF)
     return inspect.signature(function)
+
+
+def is_called_from(*functions: Callable[..., object]) -> bool:
+    """Return True if one of the functions is on the current thread's call stack. Their decorators do not count."""
+    codes = [getattr(inspect.unwrap(function), "__code__", None) for function in functions]
+    frames = traceback.walk_stack(inspect.currentframe())
+    return any(frame.f_code is code for frame, _line in frames for code in codes)

@@ -29,6 +29,7 @@ from pillarbox.errors import (
     PillarboxWarning,
 )
 from pillarbox.events.ids import storable_id
+from pillarbox.frameworks.celery.callers import is_retry_or_replacement
 from pillarbox.frameworks.celery.capture import capture_events, walk_signatures
 
 DATABASE_RETRY_SECONDS: Final = 3
@@ -121,8 +122,9 @@ def delay(session: Target | AsyncTarget, task: Task | Signature, /, *args: Any, 
         if isinstance(sync_session, Session) and not sync_session.in_transaction():
             sync_session.begin()  # an eager task runs after the commit, so there must be a transaction
 
-        def add(outgoing: OutgoingEvent) -> None:
-            outbox.add(sync_session, outgoing.event, outgoing.to, available_at=outgoing.available_at)
+        def add(_task_id: str, events: list[OutgoingEvent]) -> None:
+            for outgoing in events:
+                outbox.add(sync_session, outgoing.event, outgoing.to, available_at=outgoing.available_at)
 
         return submit(signature, add, on_commit=lambda callback: after_commit(sync_session, callback, fallback="run"))
 
@@ -148,12 +150,17 @@ def make_signature(task: Task | Signature, args: tuple[Any, ...], kwargs: dict[s
 
 
 def submit(
-    signature: Signature, add: Callable[[OutgoingEvent], object], on_commit: Callable[[Callable[[], object]], object]
+    signature: Signature,
+    add: Callable[[str, list[OutgoingEvent]], object],
+    on_commit: Callable[[Callable[[], object]], object],
 ) -> str:
     """Store a task call with ``add``, or schedule an eager call with ``on_commit``. Return the task's ID."""
+    if is_retry_or_replacement():  # A task class calls delay() from its apply_async().
+        return str(signature.apply_async().id)
+
     for nested in walk_signatures(signature):
         _refuse_fallback_application(nested)
-        _check_task_class(nested)
+        check_task_class(nested.app.tasks.get(nested.task))
 
     if signature.app.conf.task_always_eager:
         task_id: str = signature.freeze().id
@@ -172,8 +179,8 @@ def submit(
             fix=_USE_A_PLAIN_TASK,
         )
 
-    for event in events:
-        add(event)
+    if events:
+        add(task_id, events)
 
     return task_id
 
@@ -190,22 +197,24 @@ def _refuse_fallback_application(signature: Signature) -> None:
         )
 
 
-def _check_task_class(signature: Signature) -> None:
+def check_task_class(task: Task | None) -> None:
     """Reject a task class with its own ``apply_async``, whose side effects a rollback would not undo.
 
     celery-singleton and celery-once take a lock in ``apply_async``, and only the worker releases it. After a rollback
     the task never runs, so the lock stays and later calls are dropped as duplicates.
     """
-    task = signature.app.tasks.get(signature.task)
     if task is None or getattr(task, "pillarbox_rollback_safe", False):
         return
 
-    owner = next(base for base in type(task).__mro__ if "apply_async" in vars(base))
+    owners = (base for base in type(task).__mro__ if "apply_async" in vars(base))
+    owner = next(base for base in owners if not base.__module__.startswith("pillarbox."))
     if owner is not Task:
         raise ConfigError(
-            f"The task {signature.task} cannot be sent in a transaction: {owner.__module__}.{owner.__name__} overrides "
+            f"The task {task.name} cannot be sent in a transaction: {owner.__module__}.{owner.__name__} overrides "
             "apply_async(). If that method takes a lock, the lock survives a rollback and blocks later calls.",
-            fix=f"{_USE_A_PLAIN_TASK} If the override has no side effects, set pillarbox_rollback_safe=True.",
+            fix="If the override only changes the call, for example its headers, set pillarbox_rollback_safe = True on"
+            f" that class. If it takes a lock: {_USE_A_PLAIN_TASK} In Django, replace a class that only waits for the"
+            " commit with OutboxTask.",
         )
 
 

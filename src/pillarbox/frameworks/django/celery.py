@@ -2,24 +2,195 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial, wraps
 from typing import Any
 
+from celery.contrib.django.task import DjangoTask
+from django.apps import apps
 from django.db import connections, transaction
+from django.db.migrations.executor import MigrationExecutor
 
 from pillarbox.core.inbox.deduplication import Inbox
 from pillarbox.core.inbox.once import Function, OnceRecords, check_function
-from pillarbox.errors import ConfigError, HandlerEndedTransactionError
-from pillarbox.frameworks.celery.capture import walk_signatures
-from pillarbox.frameworks.celery.tasks import make_signature, run_once, submit
+from pillarbox.core.outbox.outbox import OutgoingEvent
+from pillarbox.errors import ConfigError, EngineMismatchError, HandlerEndedTransactionError
+from pillarbox.frameworks.celery.callers import is_outside_task_function, is_retry_or_replacement
+from pillarbox.frameworks.celery.capture import capturing, is_capturing, walk_signatures
+from pillarbox.frameworks.celery.tasks import check_task_class, make_signature, run_once, submit
 from pillarbox.frameworks.django import conf, outbox
-from pillarbox.frameworks.django.transactions import borrow_connection, require_atomic
+from pillarbox.frameworks.django.celery_results import guard_waits
+from pillarbox.frameworks.django.guards import is_atomic, record_task_id
+from pillarbox.frameworks.django.transactions import (
+    BrokenAtomicError,
+    borrow_connection,
+    find_atomic_aliases,
+    require_atomic,
+)
 from pillarbox.support import faultpoints
-from pillarbox.support.introspection import signature_of
+from pillarbox.support.introspection import is_called_from, signature_of
 
-__all__ = ["delay", "delay_using", "once"]
+__all__ = ["OutboxTask", "delay", "delay_using", "once"]
+
+
+class OutboxTask(DjangoTask):  # type: ignore[misc]
+    """A Celery task class that stores each call in the open ``atomic`` block. A relay sends it after the commit.
+
+    Use it as the application's ``task_cls``, as the ``base`` of one task, or as the parent of your own task class.
+    Outside ``atomic``, a call commits at once, as ``save()`` does. Chains, groups and chords are stored too.
+
+    Celery's own calls go directly to its broker: beat, retries, a chain's later steps and callbacks. So do calls from
+    an event loop. Eager mode works as in Celery. See ``docs/guides/celery.md``.
+
+    Attributes:
+        pillarbox_send_directly: Send this task's calls without the outbox, so that a rollback does not discard them.
+            Defaults to False.
+        pillarbox_database: The alias of the database that stores this task's calls. Defaults to the database that has
+            an open ``atomic`` block, and otherwise to the first one that has an outbox.
+        pillarbox_rollback_safe: Allow a subclass to override ``apply_async``. Set this only if the override changes
+            nothing but the call. A lock that it takes would survive a rollback, and block later calls.
+            Defaults to False.
+
+    Example:
+        In ``mysite/celery.py``:
+
+            app = Celery("mysite", task_cls="pillarbox.frameworks.django.celery:OutboxTask")
+    """
+
+    pillarbox_send_directly: bool = False
+    pillarbox_database: str | None = None
+    pillarbox_rollback_safe: bool
+
+    def apply_async(self, *args: Any, **options: Any) -> Any:
+        """Store the call in the outbox. ``delay`` and signatures call this method.
+
+        Args:
+            *args: The task's positional and keyword arguments, as for Celery's ``apply_async``.
+            **options: The options of Celery's ``apply_async``, such as ``countdown``.
+
+        Returns:
+            Celery's ``AsyncResult``. Before the commit, its ``get()`` raises TaskNotCommittedError (PB-030).
+
+        Raises:
+            ConfigError: A subclass overrides this method, and does not set ``pillarbox_rollback_safe`` (PB-001).
+            EngineMismatchError: ``atomic`` blocks are open on several databases, or on one without an outbox (PB-021).
+            PillarboxError: For the same reasons as `pillarbox.frameworks.django.outbox.add`.
+        """
+        if is_capturing() or _must_send_directly(self, options):  # The function `delay` captures the call by itself.
+            return super().apply_async(*args, **options)
+
+        check_task_class(self)  # This comes first, so that a project's tests report the error too.
+        if _runs_without_broker(self.app):
+            return super().apply_async(*args, **options)
+
+        with capturing([self.app]) as events:
+            result = super().apply_async(*args, **options)
+
+        if events:  # A mock sends nothing, and its test may have no database.
+            self._store(result.id, events)
+        return result
+
+    def delay_on_commit(self, *args: Any, **kwargs: Any) -> None:
+        """Like ``delay``, but return None. The call is stored now, so that it commits with the transaction."""
+        if self._joins_open_transaction({}):
+            self.delay(*args, **kwargs)
+        else:
+            super().delay_on_commit(*args, **kwargs)
+
+    def apply_async_on_commit(self, *args: Any, **options: Any) -> None:
+        """Like ``apply_async``, but return None. The call is stored now, so that it commits with the transaction."""
+        if self._joins_open_transaction(options):
+            self.apply_async(*args, **options)
+        else:
+            super().apply_async_on_commit(*args, **options)
+
+    def _store(self, task_id: str, events: list[OutgoingEvent]) -> None:
+        _check_application_name(self.app)
+        alias = _choose_database(self)
+
+        block = nullcontext() if is_atomic(connections[alias]) else transaction.atomic(alias)
+        try:
+            with block:
+                _add_task(self.app, alias, task_id, events)
+        except BrokenAtomicError as error:
+            error.fix = f"{error.fix} If the task reports this failure, declare it with pillarbox_send_directly=True."
+            raise
+
+    def _joins_open_transaction(self, options: dict[str, Any]) -> bool:
+        # A test that mocks one of these methods expects the call after the commit, and none after a rollback.
+        is_mocked = any(hasattr(send, "assert_called") for send in (self.delay, self.apply_async, super().apply_async))
+        if is_mocked or _runs_without_broker(self.app) or _must_send_directly(self, options):
+            return False
+
+        return is_atomic(connections[_choose_database(self)])
+
+
+def _runs_without_broker(app: Any) -> bool:
+    """Return True in eager mode, and for ``memory://``, which no relay can reach, unless a test captures events."""
+    is_in_memory = str(app.conf.broker_write_url).startswith("memory://")
+    return bool(app.conf.task_always_eager) or (is_in_memory and not outbox.rows_written.has_listeners())
+
+
+def _must_send_directly(task: OutboxTask, options: dict[str, Any]) -> bool:
+    """Return True if the call goes to Celery's broker without the outbox. ``docs/reference/limits.md`` lists these."""
+    if task.pillarbox_send_directly or is_retry_or_replacement():
+        return True
+
+    # Before Django has started, and during a migration, the outbox's tables may not exist yet.
+    if not apps.ready or is_called_from(MigrationExecutor.migrate):
+        return True
+
+    connection = _find_own_connection(options)
+    if find_atomic_aliases():  # The relay would send the call to the application's broker, so it must be that one.
+        return connection is not None and connection.as_uri() != task.app.connection_for_write().as_uri()
+
+    return connection is not None or _is_in_event_loop() or is_outside_task_function(task.app)
+
+
+def _find_own_connection(options: dict[str, Any]) -> Any:
+    """Return the broker connection that the caller has chosen, if any. A group passes a producer by itself."""
+    if options.get("producer") and not options.get("group_id"):
+        return options["producer"].connection
+    return options.get("connection")
+
+
+def _is_in_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+def _choose_database(task: OutboxTask) -> str:
+    if task.pillarbox_database is not None:
+        return conf.resolve_alias(task.pillarbox_database)
+
+    outbox_aliases = conf.current().databases
+    open_aliases = find_atomic_aliases()
+    if not open_aliases:
+        return outbox_aliases[0]
+    if len(open_aliases) == 1 and open_aliases[0] in outbox_aliases:
+        return open_aliases[0]
+
+    # As in `require_atomic`, the data that the task needs may be in any of the open transactions.
+    problem = "which commit separately" if len(open_aliases) > 1 else "which has no outbox"
+    raise EngineMismatchError(
+        f"{task.name} is called inside atomic() on {' and '.join(map(repr, open_aliases))}, {problem}.",
+        fix=f"Name the database that stores the call: set pillarbox_database={outbox_aliases[0]!r} on the task or its"
+        ' class. To give another database an outbox, list it in PILLARBOX["DATABASES"].'
+        " Leave ATOMIC_REQUESTS off for a read replica.",
+    )
+
+
+def _add_task(app: Any, alias: str, task_id: str, events: list[OutgoingEvent]) -> None:
+    for outgoing in events:
+        outbox.add(outgoing.event, outgoing.to, using=alias, available_at=outgoing.available_at)
+
+    record_task_id(connections[alias], task_id)
+    guard_waits(app.backend)
 
 
 def delay(task: Any, /, *args: Any, **kwargs: Any) -> str:
@@ -77,11 +248,7 @@ def delay_using(using: conf.Using, task: Any, /, *args: Any, **kwargs: Any) -> s
     for nested in walk_signatures(signature):
         _check_application_name(nested.app)
 
-    return submit(
-        signature,
-        lambda outgoing: outbox.add(outgoing.event, outgoing.to, using=db.alias, available_at=outgoing.available_at),
-        db.on_commit,
-    )
+    return submit(signature, partial(_add_task, signature.app, db.alias), db.on_commit)
 
 
 def _check_application_name(app: Any) -> None:

@@ -6,7 +6,7 @@ must not import SQLAlchemy.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from django.db import DatabaseError
@@ -37,6 +37,7 @@ class TransactionTotals:
     events: int
     size: int
     is_first: bool
+    task_ids: list[str] = field(default_factory=list)  # The Celery tasks that this call of `add_all` stored.
 
     @classmethod
     def after_adding(cls, db: Any, *, added_events: int, added_size: int) -> TransactionTotals:
@@ -58,6 +59,17 @@ class TransactionTotals:
     def __call__(self) -> None:
         if self.is_first:
             faultpoints.reach("outbox.after-commit")
+
+
+def record_task_id(db: Any, task_id: str) -> None:
+    """Note that the last call of ``add_all`` stored this task. A commit or a rollback removes the note."""
+    callbacks = (callback for _, callback, _ in reversed(db.run_on_commit) if isinstance(callback, TransactionTotals))
+    next(callbacks).task_ids.append(task_id)
+
+
+def find_uncommitted_task_ids(db: Any) -> set[str]:
+    callbacks = [callback for _, callback, _ in db.run_on_commit if isinstance(callback, TransactionTotals)]
+    return {task_id for totals in callbacks for task_id in totals.task_ids}
 
 
 def install_mysql_guard(connection: Any, **_: Any) -> None:
