@@ -1,4 +1,4 @@
-"""The Celery guide and the migration from ``delay_on_commit`` work as written, with Django and a real worker."""
+"""The Celery guide and the migration from ``on_commit`` work as written, with Django and a real worker."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -37,12 +37,14 @@ def follow_migration_guide(project: CeleryProject) -> None:
     project.copy_from_guide(MIGRATION, "mysite/settings.py")
     project.manage("migrate", "--run-syncdb")
     with project.running(*RELAY):
+        project.place_orders(5)  # These go directly to the broker.
+        project.copy_from_guide(MIGRATION, "mysite/celery.py")
+        project.place_orders(3)  # These still use on_commit.
+        project.copy_from_guide(MIGRATION, "shop/orders.py")
+        project.place_orders(7)
+
         project.copy_from_guide(MIGRATION, "shop/tasks.py")
         with project.worker():
-            project.place_orders(5)  # This still uses delay_on_commit.
-            project.copy_from_guide(MIGRATION, "shop/orders.py")
-            project.place_orders(10)
-
             wait_until(lambda: project.count("pillarbox_receipt") == 10, 60)
             wait_until(lambda: project.count("shop_bill") >= 15, 60)
 
@@ -94,8 +96,11 @@ def test_the_celery_guide_passes_its_tests_and_recovers_tasks_that_redis_has_los
     postgres_url: str, redis: OwnRedis, tmp_path: Path
 ) -> None:
     project = CeleryProject(tmp_path, postgres_url, redis.url)
-    for name in ("mysite/settings.py", "shop/tasks.py", "shop/orders.py", "shop/tests.py"):
-        project.copy_from_guide("celery", name)
+    for name in ("celery", "settings"):
+        project.copy_from_guide("celery", f"mysite/{name}.py")
+    for name in ("tasks", "orders", "alerts", "base", "tests"):
+        project.copy_from_guide("celery", f"shop/{name}.py")
+    project.manage("shell", "-c", "import shop.alerts, shop.base")
     assert "Ran 2 tests" in project.manage("test", "--keepdb")
 
     project.place_orders(3)

@@ -62,7 +62,7 @@ from .tasks import bill
 def place_order(total):
     with transaction.atomic():
         order = Order.objects.create(total=total)
-        bill.delay_on_commit(order.pk)
+        transaction.on_commit(lambda: bill.delay(order.pk))
 """,
 }
 
@@ -111,8 +111,8 @@ class CeleryProject:
     def running(self, *arguments: str) -> AbstractContextManager[subprocess.Popen[bytes]]:
         return process([sys.executable, *arguments], cwd=self.folder, env=self._environment())
 
-    def worker(self) -> AbstractContextManager[subprocess.Popen[bytes]]:
-        options = "-q -A mysite worker --pool solo --without-mingle --without-gossip --without-heartbeat"
+    def worker(self, pool: str = "solo") -> AbstractContextManager[subprocess.Popen[bytes]]:
+        options = f"-q -A mysite worker --pool {pool} -c 2 --without-mingle --without-gossip --without-heartbeat"
         return self.running("-m", "celery", *options.split())
 
     def count(self, from_clause: str) -> int:

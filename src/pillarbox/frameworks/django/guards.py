@@ -63,8 +63,10 @@ class TransactionTotals:
 
 def record_task_id(db: Any, task_id: str) -> None:
     """Note that the last call of ``add_all`` stored this task. A commit or a rollback removes the note."""
-    callbacks = (callback for _, callback, _ in reversed(db.run_on_commit) if isinstance(callback, TransactionTotals))
-    next(callbacks).task_ids.append(task_id)
+    for _, callback, _ in reversed(db.run_on_commit):
+        if isinstance(callback, TransactionTotals):
+            callback.task_ids.append(task_id)
+            return
 
 
 def find_uncommitted_task_ids(db: Any) -> set[str]:

@@ -122,7 +122,7 @@ def _running(processes: int) -> str:
 def _format_traffic(rate: float, in_last_hour: int | None) -> str:
     """Format the rate. Below one event per second, format the last hour's total, which is more informative."""
     if rate < 1 and in_last_hour is not None:
-        return gettext("{count:,} in the last hour", count=in_last_hour)
+        return ngettext("{n:,} event in the last hour", "{n:,} events in the last hour", in_last_hour)
 
     number = f"{rate:.1f}" if 0 < rate < 10 else f"{rate:,.0f}"
-    return gettext("{rate} per second", rate=number)
+    return gettext("{rate} events per second", rate=number)

@@ -174,7 +174,7 @@ def test_the_stage_where_parked_events_wait_shows_their_number(cause: str) -> No
 def test_the_pipeline_does_not_count_parked_events_as_handled(handled: int, is_idle: bool) -> None:
     facts = facts_of([beat(rate=5.0, history=[Minute(30, handled, failed=300)])], group(1))
     handlers = build_pipeline(Status([], {}, frozenset(), facts))[-1]
-    assert (handlers.value == "0 in the last hour") is is_idle
+    assert (handlers.value == "0 events in the last hour") is is_idle
 
 
 def test_a_consumer_that_reports_a_problem_is_not_advised_to_add_workers() -> None:

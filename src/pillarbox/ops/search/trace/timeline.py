@@ -10,6 +10,7 @@ from typing import Literal
 
 from pillarbox.db.queries.deliveries import DeliveryState
 from pillarbox.db.queries.states import STATE_NAMES
+from pillarbox.events.destination import is_task
 from pillarbox.ops.queries.inbox import IN_DOUBT_STATES
 from pillarbox.ops.queries.parked_health import ParkedRow
 from pillarbox.ops.queries.systems import format_consumer_options
@@ -235,8 +236,12 @@ def build_timeline(facts: TraceFacts) -> tuple[Step, ...]:
     steps += [_broker_step(delivery, presence) for delivery, presence in facts.at_broker]
 
     is_erased = facts.outbox is not None and facts.outbox.event.is_erased
+    has_only_tasks = facts.outbox is not None and all(is_task(each.name) for each in facts.outbox.event.destinations)
     for consumer in facts.consumers:
-        steps += _sort_by_time(_consumer_steps(consumer, is_erased=is_erased))
+        is_unrelated = has_only_tasks and not (consumer.expected or consumer.applied_at or consumer.effects)
+        if not is_unrelated:  # Workers run a task, so the consumers of events never get it.
+            steps += _sort_by_time(_consumer_steps(consumer, is_erased=is_erased))
+
     return tuple(steps)
 
 

@@ -1,0 +1,318 @@
+"""``OutboxTask`` in Django's transactions. ``test_django_celery.py`` runs it with a real worker and beat."""
+
+import asyncio
+from contextlib import suppress
+from unittest.mock import patch
+
+import pytest
+from celery import Celery, Task, chain, chord, exceptions, group
+from celery.beat import ScheduleEntry, Scheduler
+from celery.exceptions import Ignore, Retry
+from celery.result import ResultSet
+from django.conf import settings
+from django.db import IntegrityError, connection, migrations
+from django.db.migrations.executor import MigrationExecutor
+from django.db.transaction import atomic
+from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings
+from kombu import Connection
+from shop.models import Order
+
+from pillarbox import PillarboxError
+from pillarbox.frameworks.django import captured_events, clear_tables
+from pillarbox.frameworks.django.celery import OutboxTask, delay
+
+
+def create_app(name, broker, **options):
+    return Celery(name, broker=broker, backend="cache+memory://", set_as_current=False, fixups=[], **options)
+
+
+# Within `captured_events`, calls for memory:// are stored. Its queue therefore shows which ones were sent directly.
+app = create_app("shop", "memory://", task_cls="pillarbox.frameworks.django.celery:OutboxTask")
+offline_app = create_app("offline", "amqp://127.0.0.1:1")
+
+
+@app.task(name="add", shared=False)
+def add(a, b=0):
+    return a + b
+
+
+@app.task(name="alert", shared=False, pillarbox_send_directly=True)
+def alert(): ...
+
+
+@offline_app.task(name="bill", shared=False, base=OutboxTask)
+def bill(order_id):
+    return order_id
+
+
+CALLS = {
+    "delay": (lambda: add.delay(1), 1),
+    "apply_async": (lambda: add.apply_async((1,), countdown=60), 1),
+    "signature": (lambda: add.s(1).delay(), 1),
+    "chain": (lambda: chain(add.s(1), add.s(2), add.s(3))(), 1),
+    "group": (lambda: group(add.s(1), add.s(2))(), 2),
+    "group of chains": (lambda: group(add.s(1) | add.s(2), add.s(3) | add.s(4))(), 2),
+    "chord": (lambda: chord([add.s(1), add.s(2)], add.si(3))(), 2),
+    "chain with a chord": (lambda: (add.s(1) | group(add.s(2), add.s(3)) | add.si(4))(), 1),
+    "chunks": (lambda: add.chunks([(1,), (2,), (3,)], 2).apply_async(), 2),
+    "map": (lambda: add.map([1, 2]).delay(), 1),
+}
+
+
+def take_sent():
+    """Remove the tasks from the broker's queue, and return their names."""
+    with app.connection_for_read() as broker, broker.SimpleQueue("celery", no_ack=True) as queue:
+        return [queue.get_nowait().headers["task"] for _ in range(queue.qsize())]
+
+
+def with_settings(**values):
+    return override_settings(PILLARBOX=settings.PILLARBOX | values)
+
+
+class Capturing:
+    def setUp(self):
+        take_sent()
+        self.events = self.enterContext(captured_events())
+
+    def stored(self):
+        return [event.type for event in self.events.committed()]
+
+
+class Storing(Capturing, TestCase):
+    def test_each_kind_of_call_commits_or_rolls_back_with_its_block(self):
+        on_commit_forms = {
+            "delay_on_commit": (lambda: add.delay_on_commit(1), 1),
+            "apply_async_on_commit": (lambda: add.apply_async_on_commit((1,)), 1),
+        }
+        for name, (call, tasks) in (CALLS | on_commit_forms).items():
+            with self.subTest(name), captured_events() as events:
+                with suppress(KeyError), atomic():
+                    call()
+                    raise KeyError
+                assert len(events.committed()) == 0
+
+                with atomic():
+                    call()
+                assert (len(events.committed()), take_sent()) == (tasks, [])
+
+    def test_calls_return_what_celery_returns(self):
+        with atomic():
+            result = add.delay(1)
+            assert str(self.events.one().id) == result.id
+            assert not result.ignored
+            assert add.apply_async((1,), ignore_result=True).get() is None
+            assert add.apply_async((1,), task_id="mine") == app.AsyncResult("mine")
+            assert add.delay_on_commit(1) is None
+
+    def test_the_function_delay_stores_such_a_task_once(self):
+        with atomic():
+            delay(add, 1)
+            delay(alert)
+        assert (self.stored(), take_sent()) == (["add", "alert"], [])
+
+    def test_a_base_class_may_change_the_call_once_it_declares_that_it_takes_no_lock(self):
+        calls = []
+
+        class Counting(OutboxTask):
+            def apply_async(self, args=None, kwargs=None, **options):
+                calls.append(args)
+                return super().apply_async(args, kwargs, **options)
+
+        @app.task(name="counted", base=Counting, shared=False)
+        def task(number): ...
+
+        with pytest.raises(PillarboxError, match=r"(?s)Counting overrides apply_async.*pillarbox_rollback_safe"):
+            task.delay(1)
+
+        Counting.pillarbox_rollback_safe = True
+        task.delay(2)
+        assert (calls, self.stored()) == ([(1,), (2,)], ["counted"])
+
+    def test_the_errors_for_too_many_or_too_large_tasks_name_the_setting(self):
+        with with_settings(MAX_EVENTS=2, MAX_PAYLOAD_BYTES=1_000):
+            for number in range(3):
+                add.delay(number)  # Outside a block, each call is a transaction of its own.
+            with pytest.raises(PillarboxError, match=r"(?s)PB-025.*MAX_EVENTS"), atomic():
+                group(add.s(number) for number in range(3))()
+            with pytest.raises(PillarboxError, match=r"(?s)PB-012.*MAX_PAYLOAD_BYTES"):
+                add.delay("x" * 1_000)
+
+
+class SendingDirectly(Capturing, TestCase):
+    def test_only_an_exempt_task_can_report_a_failed_transaction(self):
+        order = Order.objects.create(total=1)
+        with atomic():
+            with pytest.raises(IntegrityError):
+                Order.objects.create(pk=order.pk, total=1)
+            with pytest.raises(PillarboxError, match=r"(?s)PB-029.*pillarbox_send_directly"):
+                add.delay(1)
+            alert.delay()
+        assert (self.stored(), take_sent()) == ([], ["alert"])
+
+    def test_a_retry_and_a_replacement_survive_the_rollback_that_they_cause(self):
+        add.push_request(id="running", args=[1], kwargs={}, called_directly=False, delivery_info={})
+        self.addCleanup(add.pop_request)
+
+        with pytest.raises(Retry), atomic():
+            add.retry()
+        with pytest.raises(Ignore), atomic():
+            add.replace(group(add.s(1), add.s(2)))
+        assert (self.stored(), take_sent()) == ([], ["add"] * 3)
+
+    def test_a_retry_survives_in_a_class_that_calls_the_function_delay(self):
+        class Mine(Task):
+            pillarbox_rollback_safe = True
+            is_storing = False
+
+            def apply_async(self, args=None, kwargs=None, **options):
+                if self.is_storing:
+                    return super().apply_async(args, kwargs, **options)
+                with patch.object(self, "is_storing", True):
+                    return self.AsyncResult(delay(self.signature(args, kwargs, **options)))
+
+        @app.task(name="mine", base=Mine, shared=False)
+        def task(): ...
+
+        task.push_request(id="running", args=[], kwargs={}, called_directly=False, delivery_info={})
+        with pytest.raises(Retry), atomic():
+            task.retry()
+        assert take_sent() == ["mine"]
+
+    def test_a_producer_is_ignored_only_in_a_transaction_and_for_the_applications_broker(self):
+        with app.producer_or_acquire() as producer, Connection("memory://elsewhere") as elsewhere:
+            add.apply_async((1,), producer=producer)
+            with atomic():
+                add.apply_async((2,), producer=producer)
+                add.apply_async((3,), connection=elsewhere)
+        assert (self.events.one().payload[0], take_sent()) == ([2], ["add", "add"])
+
+
+class WithoutDatabase(SimpleTestCase):
+    """Any query fails these tests."""
+
+    def setUp(self):
+        take_sent()
+
+    def test_beat_and_an_event_loop_send_directly(self):
+        async def view():
+            add.delay(1)
+
+        beat = Scheduler(app, lazy=True)
+        with captured_events():
+            beat.apply_async(ScheduleEntry("tick", "add", args=(1,), schedule=60, app=app), beat.producer, False)
+            asyncio.run(view())
+        assert take_sent() == ["add", "add"]
+
+    def test_a_call_before_django_has_started_is_sent_directly(self):
+        with captured_events(), patch("django.apps.apps.ready", False):
+            add.delay(1)
+        assert take_sent() == ["add"]
+
+    def test_a_broker_in_memory_gets_the_call(self):
+        add.delay(1)
+        assert take_sent() == ["add"]
+
+    def test_mocks_see_the_call(self):
+        targets = [
+            (bill, "delay"),
+            (bill, "apply_async"),
+            (Task, "delay"),
+            (Task, "apply_async"),
+            (Celery, "send_task"),
+        ]
+        for target in targets * 2:  # A mock must not outlive its block either.
+            with self.subTest(target), patch.object(*target) as mock:
+                assert bill.delay(7) is mock.return_value
+                mock.assert_called_once()
+
+    def test_an_eager_task_runs_at_once(self):
+        with patch.dict(offline_app.conf.changes, task_always_eager=True):
+            assert (bill.s(7) | bill.s()).delay().get() == 7
+
+
+class ExistingTests(TestCase):
+    def test_mocks_see_an_on_commit_call_only_after_a_commit(self):
+        for target in [(bill, "delay"), (bill, "apply_async"), (Task, "apply_async")]:
+            with self.subTest(target), patch.object(*target) as mock:
+                with self.captureOnCommitCallbacks(execute=True), atomic():
+                    bill.delay_on_commit(7)
+                    mock.assert_not_called()
+                mock.assert_called_once()
+
+    def test_an_eager_on_commit_call_runs_after_the_commit(self):
+        with patch.dict(offline_app.conf.changes, task_always_eager=True), patch.object(bill, "run") as run:
+            run.return_value = None
+            with self.captureOnCommitCallbacks(execute=True), atomic():
+                bill.delay_on_commit(7)
+                run.assert_not_called()
+            run.assert_called_once_with(7)
+
+    def test_a_stored_on_commit_call_still_counts_as_one_callback(self):
+        with self.captureOnCommitCallbacks(execute=True) as callbacks, atomic():
+            bill.delay_on_commit(7)
+        assert len(callbacks) == 1
+
+
+class Commits(Capturing, TransactionTestCase):
+    available_apps = ("shop", "pillarbox.frameworks.django")
+    databases = frozenset({"default", "other"})
+
+    def setUp(self):
+        super().setUp()
+        self.addCleanup(clear_tables)
+
+    def test_outside_atomic_a_call_commits_at_once_although_the_broker_is_down(self):
+        bill.delay(1)
+        bill.delay_on_commit(2)
+        connection.close()
+        assert self.stored() == ["bill", "bill"]
+
+    def test_waiting_for_a_result_fails_at_once_until_the_commit(self):
+        for name, (call, _tasks) in CALLS.items():
+            with self.subTest(name):
+                with atomic():
+                    result = call()
+                    with pytest.raises(PillarboxError, match=r"(?s)PB-030.*after the atomic"):
+                        result.get(timeout=0.01, interval=0.01)
+                with pytest.raises(exceptions.TimeoutError):
+                    result.get(timeout=0.01, interval=0.01)
+
+    def test_a_transaction_may_wait_for_any_other_task(self):
+        committed = add.delay(1)
+        app.backend.mark_as_done(committed.id, 1)
+        with atomic():
+            uncommitted = app.AsyncResult(delay(add, 2))
+            assert committed.get() == 1
+            with pytest.raises(PillarboxError, match="PB-030"):
+                ResultSet([committed, uncommitted]).join_native(timeout=0.01)
+
+    def test_a_call_does_not_guess_between_databases(self):
+        with atomic(), atomic("other"), pytest.raises(PillarboxError, match=r"(?s)PB-021.*pillarbox_database"):
+            add.delay(1)
+        with atomic("other"), pytest.raises(PillarboxError, match=r"PB-021.*has no outbox"):
+            add.delay(1)
+
+        with patch.object(add, "pillarbox_database", "default"):
+            with suppress(KeyError), atomic(), atomic("other"):
+                add.delay(2)
+                raise KeyError
+            with atomic("other"):
+                add.delay(3)
+        assert self.events.one().payload[0] == [3]
+
+    def test_a_call_joins_the_only_open_transaction(self):
+        with with_settings(DATABASES=["other", "default"]), suppress(KeyError), atomic():
+            add.delay(1)
+            assert self.stored() == ["add"]
+            raise KeyError
+        assert self.stored() == []
+
+    def test_a_migration_sends_directly_because_it_can_run_before_the_tables_exist(self):
+        migration = migrations.Migration("9999_backfill", "shop")
+        migration.operations = [migrations.RunPython(lambda *_: add.delay(1))]
+        executor = MigrationExecutor(connection)
+        executor.loader.graph.add_node(("shop", migration.name), migration)
+        self.addCleanup(executor.recorder.record_unapplied, "shop", migration.name)
+
+        executor.migrate([("shop", migration.name)])
+        assert (self.stored(), take_sent()) == ([], ["add"])
