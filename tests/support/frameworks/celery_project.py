@@ -98,7 +98,10 @@ class CeleryProject:
         write_block(self.folder, *matches[index])
 
     def manage(self, *arguments: str, status: int = 0) -> str:
-        command = [sys.executable, "manage.py", *arguments]
+        return self.run("manage.py", *arguments, status=status)
+
+    def run(self, *arguments: str, status: int = 0) -> str:
+        command = [sys.executable, *arguments]
         result = subprocess.run(
             command, cwd=self.folder, env=self._environment(), capture_output=True, text=True, timeout=100
         )

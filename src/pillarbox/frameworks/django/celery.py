@@ -61,7 +61,7 @@ class OutboxTask(DjangoTask):  # type: ignore[misc]
 
     pillarbox_send_directly: bool = False
     pillarbox_database: str | None = None
-    pillarbox_rollback_safe: bool
+    pillarbox_rollback_safe: bool = False
 
     def apply_async(self, *args: Any, **options: Any) -> Any:
         """Store the call in the outbox. ``delay`` and signatures call this method.
@@ -93,14 +93,24 @@ class OutboxTask(DjangoTask):  # type: ignore[misc]
         return result
 
     def delay_on_commit(self, *args: Any, **kwargs: Any) -> None:
-        """Like ``delay``, but return None. The call is stored now, so that it commits with the transaction."""
+        """Like ``delay``, but return None. The call is stored now, so that it commits with the transaction.
+
+        Args:
+            *args: The task's positional arguments.
+            **kwargs: The task's keyword arguments.
+        """
         if self._joins_open_transaction({}):
             self.delay(*args, **kwargs)
         else:
             super().delay_on_commit(*args, **kwargs)
 
     def apply_async_on_commit(self, *args: Any, **options: Any) -> None:
-        """Like ``apply_async``, but return None. The call is stored now, so that it commits with the transaction."""
+        """Like ``apply_async``, but return None. The call is stored now, so that it commits with the transaction.
+
+        Args:
+            *args: The task's positional and keyword arguments, as for Celery's ``apply_async``.
+            **options: The options of Celery's ``apply_async``, such as ``countdown``.
+        """
         if self._joins_open_transaction(options):
             self.apply_async(*args, **options)
         else:
