@@ -123,6 +123,7 @@ class OutboxTask(DjangoTask):  # type: ignore[misc]
         block = nullcontext() if is_atomic(connections[alias]) else transaction.atomic(alias)
         try:
             with block:
+                require_atomic(alias, f"The call of {self.name}")  # `add` checks this too, but would name itself.
                 _add_task(self.app, alias, task_id, events)
         except BrokenAtomicError as error:
             error.fix = f"{error.fix} If the task reports this failure, declare it with pillarbox_send_directly=True."
