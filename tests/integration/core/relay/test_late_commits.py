@@ -1,20 +1,41 @@
 """When transactions commit out of row ID order or roll back, every committed event is published in order."""
 
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.relay import Relay, housekeeping
+from pillarbox.core.relay.watermark import TRANSACTION_LIST_DELAY, WatermarkTracker
 from pillarbox.events.partitions import hash_of, partition_of
 from services.waiting import wait_until
 from tests.support.relay.prepared_transactions import add, prepared_transaction
 from tests.support.relay.process_harness import RelayHarness
 from tests.support.relay.running import find_delivery_problems, out_of_order, running_relay
 
-SEVERAL_WATERMARK_CYCLES = 2.0  # seconds; a watermark needs about 0.8
+
+@pytest.fixture
+def wait_for_watermark_round(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
+    """Return a function that waits until a watermark has had the chance to pass a transaction that is open now."""
+    checks = list[float]()
+    take_safe = WatermarkTracker.take_safe
+
+    def record_check(tracker: WatermarkTracker, now: float) -> Mapping[int, int]:
+        had_candidates = tracker.has_candidates
+        safe = take_safe(tracker, now)
+        if had_candidates:
+            checks.append(now)
+        return safe
+
+    def wait() -> None:
+        # The first two checks may concern watermarks that were proposed before the transaction added its events.
+        target = len(checks) + 3
+        wait_until(lambda: len(checks) >= target, what="a round of the watermark")
+
+    monkeypatch.setattr(WatermarkTracker, "take_safe", record_check)
+    monkeypatch.setattr(housekeeping, "WATERMARK_INTERVAL", 1.2 * TRANSACTION_LIST_DELAY)
+    return wait
 
 
 @contextmanager
@@ -53,7 +74,7 @@ def test_event_that_commits_after_a_higher_row_id_was_published_keeps_its_order(
 
 
 def test_long_open_transactions_do_not_block_other_keys_and_lose_no_events(
-    harness: RelayHarness, broker: MemoryPublisher
+    harness: RelayHarness, broker: MemoryPublisher, wait_for_watermark_round: Callable[[], None]
 ) -> None:
     """One transaction commits and the other rolls back. Other events are published in the meantime."""
     with running_relay(harness.url, broker) as active_relay:
@@ -63,11 +84,12 @@ def test_long_open_transactions_do_not_block_other_keys_and_lose_no_events(
             harness.database.engine.connect() as rolled_back,
         ):
             wait_until(lambda: active_relay.stats.sent > 20)
+            wait_for_watermark_round()  # A later round must not reuse this one's list of transactions.
             add(late, "late", 3)
             add(rolled_back, "late", 3)
             sent = active_relay.stats.sent
-            time.sleep(SEVERAL_WATERMARK_CYCLES)  # how long the transactions stay open
-            assert active_relay.stats.sent > sent + 20
+            wait_for_watermark_round()
+            wait_until(lambda: active_relay.stats.sent > sent + 20)
             rolled_back.rollback()
             late.commit()
             harness.add("late")
@@ -121,17 +143,20 @@ def test_long_open_transaction_on_another_table_does_not_block_the_relay(
         unrelated.rollback()
 
 
-def test_a_prepared_transaction_is_found_when_it_is_committed(harness: RelayHarness, broker: MemoryPublisher) -> None:
+def test_a_prepared_transaction_is_found_when_it_is_committed(
+    harness: RelayHarness, broker: MemoryPublisher, wait_for_watermark_round: Callable[[], None]
+) -> None:
     """The transaction's session has ended, so only the coordinator can commit it."""
     if harness.database.is_postgres and int(harness.scalar("SHOW max_prepared_transactions")) == 0:
         pytest.skip("max_prepared_transactions is 0")
     with running_relay(harness.url, broker) as active_relay:
         with background_load(harness):
             wait_until(lambda: active_relay.stats.sent > 20)
+            wait_for_watermark_round()
             with prepared_transaction(harness):
                 sent = active_relay.stats.sent
-                time.sleep(SEVERAL_WATERMARK_CYCLES)  # how long the transaction stays prepared
-                assert active_relay.stats.sent > sent + 20
+                wait_for_watermark_round()
+                wait_until(lambda: active_relay.stats.sent > sent + 20)
             harness.add("late")
         assert_all_published_in_order(harness, active_relay, broker)
     assert sum(message.key == "late" for message in broker.arrived) == 2
