@@ -89,6 +89,7 @@ class Release(NamedTuple):
         finished: The IDs of the events to delete, because they are recorded in the inbox or were dropped.
         failed: The ID of the event that failed, and its failure.
         unrecorded: The IDs among ``finished`` whose handlers ran without a transaction and need an inbox record.
+        recorded: The IDs among ``finished`` whose inbox record an earlier transaction has committed.
         delay: The seconds until the hold is due again. With 0, the hold's next event decides.
     """
 
@@ -96,6 +97,7 @@ class Release(NamedTuple):
     finished: Sequence[str] = ()
     failed: tuple[str, Failure] | None = None
     unrecorded: Sequence[str] = ()
+    recorded: Sequence[str] = ()
     delay: float = 0.0
 
 
@@ -410,7 +412,11 @@ class Claimant:
         if unrecorded:
             insert_records(connection, self.consumer, unrecorded)
 
-        finished = [event_id for release in own for event_id in release.finished]
+        # A failover can lose a handler's commit and keep the claim. Such an event stays parked, and runs again.
+        recorded = {event_id for release in own for event_id in release.recorded}
+        rolled_back = recorded - find_applied(connection, self.consumer, recorded)
+        finished = [event_id for release in own for event_id in release.finished if event_id not in rolled_back]
+
         failures: dict[str, Failure] = {}
         for release in own:
             if release.failed is None:

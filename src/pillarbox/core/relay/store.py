@@ -215,6 +215,15 @@ class Attempt(NamedTuple):
     error: str
 
 
+class PublishedMessage(NamedTuple):
+    """A confirmed message, with the lease that it was read under and its position in the broker."""
+
+    lease: Lease
+    message: Message
+    partition: int
+    offset: int
+
+
 @dataclass(frozen=True, slots=True)
 class Settlement:
     """The outcomes of one batch, which are written in one transaction. Each delivery appears at most once.
@@ -227,6 +236,8 @@ class Settlement:
         parked_again: Parked rows to update.
         holds: Holds to add or replace.
         freed: Holds to remove, unless they still have HELD or RETRY rows.
+        sample: One of the confirmed messages, if the broker reports positions. A store that shares its database with
+            the broker writes nothing unless this message still exists.
     """
 
     progress: Sequence[Progress]
@@ -236,6 +247,7 @@ class Settlement:
     parked_again: Sequence[Parked] = ()
     holds: Sequence[Hold] = ()
     freed: Sequence[OrderingKey] = ()
+    sample: PublishedMessage | None = None
 
 
 class SettleResult(NamedTuple):

@@ -128,7 +128,7 @@ class UnknownTypes:
 
         self._log_and_count(name, action)
         if action in _DISCARDING_ACTIONS:
-            return Done()
+            return Done(is_dropped=True)
 
         reason = format_reason(self._make_error(name))
         delay = RESTART_SECONDS if missing_seconds is None else policy.unknown_type_wait - missing_seconds

@@ -68,6 +68,7 @@ class Claim(msgspec.Struct, eq=False):
         crashes: The number of processes that crashed while they had claimed the first event.
         is_lost: True if another process has taken the hold over.
         finished: The IDs of the events that are finished, but still have their parked row.
+        recorded: Those of them that have an inbox record. The others were dropped.
     """
 
     key_hash: int
@@ -78,6 +79,7 @@ class Claim(msgspec.Struct, eq=False):
     crashes: int = 0
     is_lost: bool = False
     finished: list[str] = []
+    recorded: list[str] = []
 
 
 class KeyQueue(msgspec.Struct, eq=False):
@@ -257,6 +259,8 @@ class Job(msgspec.Struct, eq=False):
 
 class Done(NamedTuple):
     """The event needs no further processing: it is recorded in the inbox, or the failure policy drops it."""
+
+    is_dropped: bool = False
 
 
 class NeedsRecord(NamedTuple):

@@ -146,6 +146,9 @@ class Workflow:
                 ownership = job.ownership
                 if isinstance(ownership, Claimed) and ownership.parked:
                     ownership.claim.finished.append(ownership.parked.event_id)
+                    is_dropped = isinstance(outcome, Done) and outcome.is_dropped
+                    if not is_dropped:
+                        ownership.claim.recorded.append(ownership.parked.event_id)
                 self._scheduler.finish(job)
             case ParkCommitted():
                 # When a parked event is due, a process claims it, and it arrives at step 1 (`add_claimed`).
