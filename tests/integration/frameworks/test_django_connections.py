@@ -217,6 +217,36 @@ def test_handlers_share_connections_and_cache_clients_but_not_the_language_or_ti
     run_script(project, HANDLE_A_BURST)
 
 
+REPLACE_A_CLOSED_CONNECTION = """
+from django.db import connection
+from pillarbox.core.consumer.transactions import inbox_connection
+from pillarbox.core.consumer.transactions.connection_pool import Borrower, ConnectionPool
+from pillarbox.frameworks.django.inbox_connection import DjangoInboxConnection
+from pillarbox.frameworks.django.transactions import atomic_engine
+
+inbox_connection.PING_AFTER_SECONDS = 0
+is_mysql = connection.vendor == "mysql"
+inbox = DjangoInboxConnection(atomic_engine("default"), borrower=Borrower(ConnectionPool(1)))
+
+def read_session():
+    sql = "SELECT CONNECTION_ID()" if is_mysql else "SELECT pg_backend_pid()"
+    session = inbox.begin().exec_driver_sql(sql).scalar()
+    inbox.end()
+    return session
+
+first = read_session()
+assert read_session() == first
+connection.cursor().execute(f"KILL {first}" if is_mysql else f"SELECT pg_terminate_backend({first}, 9999)")
+assert read_session() != first
+"""
+
+
+@pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
+def test_an_idle_connection_is_reused_unless_the_server_has_closed_it(database_url: str, tmp_path: Path) -> None:
+    install(database_url, ["inbox"])
+    run_script(Project(tmp_path, database_url), REPLACE_A_CLOSED_CONNECTION)
+
+
 SPOIL_CONNECTIONS = """
 from contextlib import suppress
 from django.db import Error, connection, transaction

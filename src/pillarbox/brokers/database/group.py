@@ -128,6 +128,11 @@ class GroupMember:
             self._changed.update(own)
             self.woken.set()
 
+    def mark_published(self, places: Collection[tuple[str, int]]) -> None:
+        """Like `mark_changed`, for pairs of a topic and a partition number."""
+        assignments = self.assignments.copy().values()
+        self.mark_changed([part.id for part in assignments if (part.topic, part.number) in places])
+
     def request_heartbeat(self) -> None:
         self._heartbeat_due_at = 0.0
         self.woken.set()

@@ -14,6 +14,7 @@ from sqlalchemy import Connection
 from pillarbox.brokers.database.connection import SCHEME, BrokerDatabase, Location, is_lock_conflict, query
 from pillarbox.brokers.database.restores import RestoreDetector
 from pillarbox.brokers.database.topics import NewRecord, append, append_in_one_statement
+from pillarbox.brokers.database.waking import monitor_key, wake_members
 from pillarbox.brokers.ordering import BlockedKeys, MessageBatch
 from pillarbox.brokers.publishing import (
     BrokerIdentity,
@@ -60,6 +61,7 @@ class DatabasePublisher(Publisher):
         self._timeout = timeout
         self._database = BrokerDatabase(location, timeout / 2, tries=1, shared=True)
         self._identity = _identify(self._database)
+        self._monitor_key = monitor_key(location)
         self._configured_max_bytes = max_record_bytes
         self._max_bytes = max_record_bytes
         self._is_checked = False
@@ -167,6 +169,9 @@ class DatabasePublisher(Publisher):
                     return [Unknown(error.message, cause=cause_of(error))] * len(records)
 
             return outcomes
+
+        places = {(record.topic, number) for record, (number, _offset) in zip(records, positions, strict=True)}
+        wake_members(self._monitor_key, places)
 
         if self._restores:
             self._restores.record_published(published_before + len(records))

@@ -1,8 +1,9 @@
 """Tells each consumer of a process when it has to query, so that an idle consumer sends no statements of its own.
 
-On PostgreSQL, a publisher's notification names the partitions that have new messages. In addition, one periodic
-*check* renews the leases of all the process's members, and compares their state with the tables. Neither is trusted:
-a member that is woken reads its offsets and its group itself.
+On PostgreSQL, a publisher's notification names the partitions that have new messages. Without notifications, the
+process polls, and its own publisher names the partitions directly. In addition, one periodic *check* renews the leases
+of all the process's members, and compares their state with the tables. None of these is trusted: a member that is
+woken reads its offsets and its group itself.
 
 The check needs no thread. It is run by the first consumer that polls when it is due.
 """
@@ -12,7 +13,7 @@ from __future__ import annotations
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from math import inf
 from typing import Any, Final
@@ -77,6 +78,14 @@ class GroupMonitor:
 
     def record_activity(self) -> None:
         self._active_at = time.monotonic()
+
+    def record_published(self, places: Collection[tuple[str, int]]) -> None:
+        """Wake the members that read these pairs of a topic and a partition number, unless a notification will."""
+        if self._subscription.channel:
+            return
+
+        for member in self._members.copy():
+            member.mark_published(places)
 
     def query_if_due(self, database: BrokerDatabase) -> None:
         """Run the check or a poll, unless another thread is doing so. Raise a BrokerError."""
@@ -244,12 +253,25 @@ def _compare_group(member: GroupMember, is_expired: Mapping[str, bool], offsets:
 _monitors: Final = Registry[GroupMonitor]()
 
 
+def monitor_key(location: Location) -> Hashable:
+    """Return the value that identifies a broker's monitor in this process."""
+    database, prefix = locate(location)
+    return database_key(database), prefix
+
+
+def wake_members(key: Hashable, places: Collection[tuple[str, int]]) -> None:
+    """Tell this process's consumers about the messages that it has published. ``key`` is from `monitor_key`."""
+    monitor = _monitors.find(key)
+    if monitor is not None:
+        monitor.record_published(places)
+
+
 @contextmanager
 def monitor_member(location: Location, member: GroupMember) -> Iterator[GroupMonitor]:
     """Add a member to this process's monitor for the broker's database, until the block ends."""
     database, prefix = locate(location)
     with (
-        _monitors.use((database_key(database), prefix), lambda: GroupMonitor(database, prefix)) as monitor,
+        _monitors.use(monitor_key(location), lambda: GroupMonitor(database, prefix)) as monitor,
         monitor.watching(member),
     ):
         yield monitor

@@ -73,6 +73,11 @@ class Registry(Generic[C]):
         self._lock = threading.Lock()
         self._entries: dict[Hashable, tuple[C, int]] = {}
 
+    def find(self, key: Hashable) -> C | None:
+        """Return the key's object if it has users. Its last user may close it at any time."""
+        shared, _users = self._entries.get(key, (None, 0))
+        return shared
+
     @contextmanager
     def use(self, key: Hashable, create: Callable[[], C]) -> Iterator[C]:
         """Provide the key's object, and close it after its last user. ``create`` must not do any I/O."""

@@ -30,6 +30,7 @@ def become_idle_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(claiming, "IDLE_SECONDS", 0.1)
     monkeypatch.setattr(sharing, "IDLE_SECONDS", 0.1)
     monkeypatch.setattr(connection_pool, "IDLE_SECONDS", 0.1)
+    monkeypatch.setattr(connection_pool, "LAST_IDLE_SECONDS", 0.1)
 
 
 class Shop:

@@ -29,6 +29,9 @@ _log = get_logger("pillarbox.consumer")
 IDLE_SECONDS: Final = 10.0
 """`ConnectionPool.close_unused` closes the connections that nobody has used for this long."""
 
+LAST_IDLE_SECONDS: Final = 280.0
+"""The same for a pool's last connection. Opening it again takes several times as long as delivering an event."""
+
 OVERFLOW_WAIT_SECONDS: Final = 0.5
 """A full pool opens another connection if none has come back for this long, so slow transactions cannot stop others.
 
@@ -66,6 +69,18 @@ class OpenConnection:
         """Undo a handler's execution options, such as ``schema_translate_map``. This sends no statement."""
         if self.connection.get_execution_options() is not self._execution_options:
             restore_execution_options(self.connection, self._execution_options)
+
+    def is_alive(self) -> bool:
+        """Return whether the server still answers. Call this only between transactions."""
+        dialect = self.connection.dialect
+        driver_connection = self.connection.connection.dbapi_connection
+        assert driver_connection is not None
+
+        try:
+            return dialect.do_ping(driver_connection)
+        except Exception as error:  # noqa: BLE001 - drivers share no base class for errors, and the caller reconnects
+            _log.debug("an idle database connection was closed: %s", describe_database_error(error))
+            return False
 
     def close(self, *, may_be_broken: bool = False) -> None:
         """Disconnect from the server. On SQLite, return the connection to the engine's pool."""
@@ -218,13 +233,13 @@ class ConnectionPool:
 
     def has_unused(self) -> bool:
         with self._lock:
-            return bool(self._free) and _is_unused(self._free[0])
+            return bool(self._free) and self._is_oldest_unused()
 
     def close_unused(self, *, keep: int = 0) -> None:
-        """Close the connections that have been free for `IDLE_SECONDS`, but leave ``keep`` free ones open."""
+        """Close the connections that have been free for too long, but leave ``keep`` free ones open."""
         unused = []
         with self._lock:
-            while len(self._free) > keep and _is_unused(self._free[0]):
+            while len(self._free) > keep and self._is_oldest_unused():
                 unused.append(self._free.pop(0))
 
         for opened in unused:
@@ -242,6 +257,7 @@ class ConnectionPool:
         self._is_closed = True
         self.close_free()
 
-
-def _is_unused(opened: OpenConnection) -> bool:
-    return time.monotonic() - opened.used_at >= IDLE_SECONDS
+    def _is_oldest_unused(self) -> bool:
+        is_last = len(self._free) + len(self._lent) == 1
+        limit = LAST_IDLE_SECONDS if is_last else IDLE_SECONDS
+        return time.monotonic() - self._free[0].used_at >= limit

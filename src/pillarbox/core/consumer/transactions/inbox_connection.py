@@ -63,6 +63,9 @@ PARKING_IDLE_TIMEOUT_SECONDS: Final = 10.0
 LOCK_WAIT_SECONDS: Final = 5
 """How long a statement in `InboxConnection.write` waits for a lock. Handlers keep the application's own limit."""
 
+PING_AFTER_SECONDS: Final = 2.0
+"""A pooled connection that was unused for this long is tested first. A server or a proxy may have closed it."""
+
 _BETWEEN_POLLS_SECONDS: Final = 0.5
 
 
@@ -460,6 +463,7 @@ class InboxConnection:
         borrower = self._borrower
         started_at = time.monotonic()
         while True:
+            is_from_pool = self._opened is None and borrower is not None
             try:
                 opened = self._opened
                 if opened is None:
@@ -474,7 +478,11 @@ class InboxConnection:
             has_short_timeout = self._is_internal and opened.restore_timeouts_sql
             timeout = self._write_idle_timeout if has_short_timeout else IDLE_TIMEOUT_SECONDS
             if idle_seconds <= 0 or (idle_seconds <= timeout / 2 and self._is_reusable(opened)):
-                return opened
+                must_ping = is_from_pool and idle_seconds > PING_AFTER_SECONDS and self.dialect.has_server
+                if not must_ping or opened.is_alive():
+                    return opened
+
+                self.require_reconnect()
 
             self.close()
 
