@@ -11,14 +11,14 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
 from pillarbox.brokers.sqs.client import MAX_ENTRIES, Client, RequestError, call_all
-from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.process.periodic import ThreadErrors, repeating
 from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.sqs")
@@ -164,7 +164,7 @@ class Delivery:
 class HeldMessages:
     """Receives messages, and keeps them hidden until they are deleted or released. It is thread-safe."""
 
-    def __init__(self, client: Client, visibility_timeout: int, timeout: float) -> None:
+    def __init__(self, client: Client, visibility_timeout: int, timeout: float, errors: ThreadErrors) -> None:
         self._client = client
         self._visibility_timeout = visibility_timeout
         self._timeout = timeout
@@ -172,8 +172,16 @@ class HeldMessages:
         self._held: dict[Delivery, None] = {}  # in the order of arrival
         self._undeleted: set[Delivery] = set()  # Deleting these has failed, and is retried.
         self._closed = threading.Event()
-        self._extender = create_thread(target=self._keep_extending, name="pillarbox-sqs-visibility", daemon=True)
-        self._extender.start()
+        self._extending = ExitStack()
+        self._extending.enter_context(
+            repeating(
+                lambda _: self._extend_due(),
+                name="pillarbox-sqs-visibility",
+                interval=min(visibility_timeout / 10, _DELETE_RETRY_SECONDS),
+                stop_timeout=timeout,
+                errors=errors,
+            )
+        )
 
     def receive(self, queue: Queue, wait: int) -> list[tuple[Delivery, dict[str, Any]]]:
         """Wait up to ``wait`` seconds for messages. Raise RequestError on failure."""
@@ -233,7 +241,7 @@ class HeldMessages:
         """Release all messages."""
         with self._lock:
             self._closed.set()
-        self._extender.join(self._timeout)  # A late extension would hide the released messages again.
+        self._extending.close()  # A late extension would hide the released messages again.
 
         with self._lock:
             deliveries = [delivery for delivery in self._held if delivery.lease.is_valid]
@@ -241,33 +249,32 @@ class HeldMessages:
         self._retry_deletions()
         self.release(deliveries)
 
-    def _keep_extending(self) -> None:
-        while not self._closed.wait(min(self._visibility_timeout / 10, _DELETE_RETRY_SECONDS)):
-            now = time.monotonic()
-            due_before = now + 0.7 * self._visibility_timeout
-            with self._lock:
-                expired = [delivery for delivery in self._held if delivery.lease.deadline <= now]
-                due = [delivery for delivery in self._held if now < delivery.lease.deadline < due_before]
+    def _extend_due(self) -> None:
+        now = time.monotonic()
+        due_before = now + 0.7 * self._visibility_timeout
+        with self._lock:
+            expired = [delivery for delivery in self._held if delivery.lease.deadline <= now]
+            due = [delivery for delivery in self._held if now < delivery.lease.deadline < due_before]
 
-            if expired:
-                self._forget(expired)
-                _log.warning("the visibility timeout of %d messages has ended; SQS delivers them again", len(expired))
+        if expired:
+            self._forget(expired)
+            _log.warning("the visibility timeout of %d messages has ended; SQS delivers them again", len(expired))
 
-            failures = self._change_visibility(due, self._visibility_timeout)
-            with self._lock:
-                failures = {delivery: error for delivery, error in failures.items() if delivery in self._held}
+        failures = self._change_visibility(due, self._visibility_timeout)
+        with self._lock:
+            failures = {delivery: error for delivery, error in failures.items() if delivery in self._held}
 
-            due_leases = {delivery.lease for delivery in due}
-            failed_leases = {delivery.lease for delivery in failures}
-            for lease in due_leases - failed_leases:
-                if lease.is_valid:  # The consumer may have discarded the messages of an expired lease.
-                    lease.deadline = now + self._visibility_timeout
+        due_leases = {delivery.lease for delivery in due}
+        failed_leases = {delivery.lease for delivery in failures}
+        for lease in due_leases - failed_leases:
+            if lease.is_valid:  # The consumer may have discarded the messages of an expired lease.
+                lease.deadline = now + self._visibility_timeout
 
-            if failures:
-                reason = next(iter(failures.values()))
-                _log.warning("cannot extend the visibility timeout of %d messages: %s", len(failures), reason)
+        if failures:
+            reason = next(iter(failures.values()))
+            _log.warning("cannot extend the visibility timeout of %d messages: %s", len(failures), reason)
 
-            self._retry_deletions()
+        self._retry_deletions()
 
     def _retry_deletions(self) -> None:
         with self._lock:

@@ -29,6 +29,7 @@ from pillarbox.events.message import ID, KEY
 from pillarbox.events.queue_traits import QueueTraits
 from pillarbox.support.config import retry
 from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.process.periodic import ThreadErrors
 from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.sqs")
@@ -84,12 +85,13 @@ class SqsSource:
         self._buffer: deque[IncomingMessage] = deque()
         self._wanted = 0  # The receivers fill the buffer up to the limit of the latest poll.
         self._acknowledged_at = float("-inf")
+        self._extension_errors = ThreadErrors()
         self._closed = False
 
     @property
     def outage_reason(self) -> str:
         """Why a queue cannot be read, or an empty string."""
-        return next(iter(self._outages.copy().values()), "")
+        return next(iter(self._outages.copy().values()), self._extension_errors.problem)
 
     def open(self) -> None:
         """Look up the queues, and record that they belong to this consumer.
@@ -104,7 +106,7 @@ class SqsSource:
             if not self._queues[source].is_fifo:
                 self.traits[source] = QueueTraits(unordered_reason="it is a standard SQS queue, not a FIFO queue")
 
-        self._held = HeldMessages(self._client, self._visibility_timeout, self._timeout)
+        self._held = HeldMessages(self._client, self._visibility_timeout, self._timeout, self._extension_errors)
         for source in self._queues:
             name = f"pillarbox-sqs-{source}"
             thread = create_thread(target=self._keep_receiving, args=(source,), name=name, daemon=True)

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable
+from contextlib import AbstractContextManager, closing, suppress
 from datetime import UTC, datetime
-from functools import partial
+from functools import cache, partial
 from typing import Final
 
 from sqlalchemy import Connection, Engine
@@ -26,8 +26,8 @@ from pillarbox.errors import (
     PillarboxError,
 )
 from pillarbox.support.config.models import RetentionConfig
-from pillarbox.support.process.background_work import create_thread
 from pillarbox.support.process.cpu_budget import UNLIMITED, CpuBudget
+from pillarbox.support.process.periodic import repeating
 from pillarbox.support.text.logs import get_logger
 from pillarbox.support.text.masking import mask_text
 from pillarbox.support.text.wording import age
@@ -66,32 +66,22 @@ class BackgroundPruner:
         self._budget = UNLIMITED
         self._recorded_error: str | None = None  # None until this relay has recorded its settings as the leader.
 
-    @contextmanager
     def running(
         self, is_leader: Callable[[], bool], stats: RelayStats, budget: CpuBudget = UNLIMITED
-    ) -> Iterator[None]:
+    ) -> AbstractContextManager[None]:
         """Prune until the `with` block ends. The CPU time of pruning is charged to ``budget``."""
         self._budget = budget
         log.info("pruning is enabled: published events are deleted after %s", age(self._settings.keep))
 
-        stopping = threading.Event()
-        thread = create_thread(
-            target=self._run, args=(is_leader, stats, stopping), name="pillarbox-pruner", daemon=True
-        )
-        thread.start()
-        try:
-            yield
-        finally:
-            stopping.set()
-            thread.join(_STOP_TIMEOUT)
+        get_engine = cache(self._create_engine)  # Its first connection costs several statements, so all runs use it.
 
-    def _run(self, is_leader: Callable[[], bool], stats: RelayStats, stopping: threading.Event) -> None:
-        engine = self._create_engine()  # Its first connection costs several statements, so all runs use it.
-        while not stopping.wait(self._settings.interval):
-            if not is_leader():
+        def prune(stopping: threading.Event) -> None:
+            if is_leader():
+                self._prune_and_report(get_engine(), is_leader, stats, stopping)
+            else:
                 self._recorded_error = None
-                continue
-            self._prune_and_report(engine, is_leader, stats, stopping)
+
+        return repeating(prune, name="pillarbox-pruner", interval=self._settings.interval, stop_timeout=_STOP_TIMEOUT)
 
     def prune_once(self, stats: RelayStats, stopping: threading.Event) -> None:
         """Prune in the calling thread, after a relay has run for too short a time to do so."""

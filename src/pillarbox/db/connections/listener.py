@@ -22,6 +22,7 @@ from pillarbox.db.errors import translate_error
 from pillarbox.db.notify import IS_ENABLED_SQL
 from pillarbox.db.outages import OutageTracker
 from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.process.periodic import ThreadErrors
 from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.db")
@@ -83,6 +84,7 @@ class Listener:
         self._stopping.set()
 
     def _run(self) -> None:
+        errors = ThreadErrors()
         while not self._stopping.is_set():
             delay = 0.0
             try:
@@ -94,7 +96,8 @@ class Listener:
             for subscription in self._subscriptions.copy():
                 if subscription.channel:
                     subscription.channel = ""
-                    subscription.on_notify(())
+                    with errors.catching():
+                        subscription.on_notify(())
 
             if not self.is_supported:
                 delay = _MAX_CONNECTION_AGE

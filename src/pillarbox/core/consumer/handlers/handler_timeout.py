@@ -13,8 +13,8 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext, suppress
 from types import FrameType
 from typing import Any, Final, Protocol
 
@@ -23,7 +23,7 @@ from sqlalchemy.util import await_only
 
 from pillarbox.brokers.greenlets import detect_monkey_patching
 from pillarbox.errors import HandlerTimeoutError
-from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.process.periodic import ThreadErrors, repeating
 from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -205,6 +205,9 @@ class HandlerWatchdog:
     Args:
         timeout: The handler timeout in seconds. With None, handlers are interrupted only at shutdown.
         on_timeout: Called once for each handler call that exceeds the timeout.
+
+    Attributes:
+        errors: The thread's unexpected errors. While they continue, the handler timeout may not apply.
     """
 
     def __init__(self, consumer: str, timeout: float | None, on_timeout: Callable[[], None]) -> None:
@@ -213,19 +216,20 @@ class HandlerWatchdog:
         self._consumer = consumer
         self._on_timeout = on_timeout
         self._calls: dict[int, _HandlerCall] = {}
-        self._stopped = threading.Event()
+        self.errors = ThreadErrors()
 
-    @contextmanager
-    def running(self) -> Iterator[None]:
+    def running(self) -> AbstractContextManager[None]:
         """Run the watchdog's thread until the block ends."""
-        if self.timeout is not None:
-            name = f"pillarbox-handler-timeout-{self._consumer}"
-            create_thread(target=self._watch_deadlines, args=(self.timeout,), name=name, daemon=True).start()
+        timeout = self.timeout
+        if timeout is None:
+            return nullcontext()
 
-        try:
-            yield
-        finally:
-            self._stopped.set()
+        return repeating(
+            lambda _: self._check_deadlines(timeout),
+            name=f"pillarbox-handler-timeout-{self._consumer}",
+            interval=min(timeout / 10, 1.0),
+            errors=self.errors,
+        )
 
     def run(self, name: str, handler: Callable[[], None], interrupter: Interrupter) -> None:
         """Call ``handler``. Raise HandlerTimeoutError (PB-049) if it exceeds the timeout, even if it then returns."""
@@ -262,20 +266,20 @@ class HandlerWatchdog:
         for call in list(self._calls.values()):
             call.interrupt(ShutdownInterrupted("The shutdown timeout has expired."))
 
-    def _watch_deadlines(self, timeout: float) -> None:
-        while not self._stopped.wait(min(timeout / 10, 1.0)):
-            now = time.monotonic()
-            for call in list(self._calls.values()):
-                if call.deadline is not None and call.deadline <= now:
-                    call.deadline = now + max(timeout, MIN_REPORT_INTERVAL_SECONDS)
-                    self._report_and_interrupt(call, timeout)
+    def _check_deadlines(self, timeout: float) -> None:
+        now = time.monotonic()
+        for call in list(self._calls.values()):
+            if call.deadline is not None and call.deadline <= now:
+                self._report_and_interrupt(call, timeout)  # After an exception, the call is still due.
+                call.deadline = now + max(timeout, MIN_REPORT_INTERVAL_SECONDS)
 
     def _report_and_interrupt(self, call: _HandlerCall, timeout: float) -> None:
         already_reported = call.timed_out_at is not None
-        call.timed_out_at = call.timed_out_at or time.monotonic()
         status = "was interrupted but is still running" if already_reported else "timed out and is being interrupted"
         stack = call.interrupter.format_stack()
         _log.error("consumer %s: the handler %s %s:\n%s", self._consumer, call.name, status, stack)
+
+        call.timed_out_at = call.timed_out_at or time.monotonic()
         if not already_reported:
             self._on_timeout()
 

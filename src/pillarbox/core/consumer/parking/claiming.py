@@ -6,10 +6,9 @@ The claims of running handlers are renewed, so that no other process starts a se
 from __future__ import annotations
 
 import random
-import threading
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from math import inf
 from typing import Any, Final
@@ -35,7 +34,7 @@ from pillarbox.errors import MalformedMessageError
 from pillarbox.events.foreign import is_unparsed
 from pillarbox.events.ids import read_event_id
 from pillarbox.support import faultpoints
-from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.process.periodic import ThreadErrors, repeating
 from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -301,6 +300,9 @@ class LeaseRenewer:
 
     Args:
         with_connection: Calls a function with a new connection. It must not depend on the consumer's workers.
+
+    Attributes:
+        errors: The thread's unexpected errors. While they continue, a slow handler can run twice at the same time.
     """
 
     def __init__(
@@ -314,52 +316,54 @@ class LeaseRenewer:
         self._queue = queue
         self._monotonic = monotonic
         self._with_connection = with_connection
-        self._stopped = threading.Event()
+        self.errors = ThreadErrors()
 
-    @contextmanager
-    def running(self) -> Iterator[None]:
-        """Run the thread until the block ends, and wait for a renewal that is in progress."""
-        thread = create_thread(target=self._main, name=f"pillarbox-leases-{self._claimant.consumer}", daemon=True)
-        thread.start()
+    def running(self) -> AbstractContextManager[None]:
+        """Run the thread until the block ends, and wait for a renewal that is in progress.
+
+        Closing the connections would cancel an async renewal. aiosqlite then keeps the database's write lock until the
+        garbage collector frees the statement.
+        """
+        return repeating(
+            lambda _: self._renew_if_due(),
+            name=f"pillarbox-leases-{self._claimant.consumer}",
+            interval=self._claimant.lease / 10,
+            stop_timeout=_STOP_TIMEOUT_SECONDS,
+            errors=self.errors,
+        )
+
+    def _renew_if_due(self) -> None:
+        with self._queue.workflow() as work:
+            now = self._monotonic()
+            claims = work.claims.copy()
+
+        active = {key_hash: claim for key_hash, claim in claims.items() if not claim.is_lost}
+        if not any(now - claim.renewed_at >= self._claimant.lease / 10 for claim in active.values()):
+            return
+
+        renew = partial(self._claimant.renew, hashes=list(active))
         try:
-            yield
-        finally:
-            self._stopped.set()
-            # Closing the connections would cancel an async renewal. aiosqlite then keeps the database's write lock
-            # until the garbage collector frees the statement.
-            thread.join(_STOP_TIMEOUT_SECONDS)
+            renewed, lost = self._with_connection(partial(InboxConnection.write, work=renew))
+        except Exception as error:  # A custom connection hook may raise anything. The workers report an outage.
+            if is_bug(error):
+                raise
 
-    def _main(self) -> None:
-        lease = self._claimant.lease
-        while not self._stopped.wait(lease / 10):
-            with self._queue.workflow() as work:
-                now = self._monotonic()
-                claims = work.claims.copy()
+            reason = describe_database_error(error)
+            _log.info("consumer %s: could not renew its claims: %s", self._claimant.consumer, reason)
+            return
 
-            active = {key_hash: claim for key_hash, claim in claims.items() if not claim.is_lost}
-            if not any(now - claim.renewed_at >= lease / 10 for claim in active.values()):
-                continue
+        for key_hash in renewed:
+            claims[key_hash].renewed_at = now
 
-            renew = partial(self._claimant.renew, hashes=list(active))
-            try:
-                renewed, lost = self._with_connection(partial(InboxConnection.write, work=renew))
-            except Exception as error:  # noqa: BLE001 - the workers report an outage, and this thread must try again
-                reason = describe_database_error(error)
-                _log.info("consumer %s: could not renew its claims: %s", self._claimant.consumer, reason)
-                continue
+        with self._queue.workflow() as work:
+            lost = {key_hash for key_hash in lost if work.is_running(claims[key_hash])}
 
-            for key_hash in renewed:
-                claims[key_hash].renewed_at = now
+        if lost:
+            template = "consumer %s: %d claims expired while their handlers ran, so the events may run twice"
+            _log.warning(template, self._claimant.consumer, len(lost))
 
-            with self._queue.workflow() as work:
-                lost = {key_hash for key_hash in lost if work.is_running(claims[key_hash])}
-
-            if lost:
-                template = "consumer %s: %d claims expired while their handlers ran, so the events may run twice"
-                _log.warning(template, self._claimant.consumer, len(lost))
-
-            for key_hash in lost:
-                claims[key_hash].is_lost = True
+        for key_hash in lost:
+            claims[key_hash].is_lost = True
 
 
 # Messages that could not be parsed

@@ -24,6 +24,7 @@ from sqlalchemy import Connection
 
 from pillarbox.core.consumer.coordination.context import WATCH_SECONDS, ConsumerContext
 from pillarbox.core.consumer.coordination.monitoring import LoopState, event_age
+from pillarbox.core.consumer.reporting.error_reporting import is_bug
 from pillarbox.core.consumer.settings import FailurePolicy
 from pillarbox.core.inbox import heartbeats, pauses
 from pillarbox.core.inbox.claims import find_holds_and_pauses
@@ -39,6 +40,7 @@ from pillarbox.errors import (
     TablesMissingError,
 )
 from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.process.periodic import ThreadErrors
 from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -280,6 +282,8 @@ class _Sender:
         self._pool: SharedPool | None = None
         self._stack = ExitStack()
         self._is_closed = False
+        self._report_at = 0.0
+        self._watch_at = 0.0
         self._thread = create_thread(target=self._run, name="pillarbox-consumer-heartbeat", daemon=True)
         self._thread.start()
 
@@ -289,30 +293,39 @@ class _Sender:
         self._thread.join(_WAIT_SECONDS / 4)
 
     def _run(self) -> None:
-        report_at = watch_at = 0.0
+        errors = ThreadErrors()
         with self._stack:
             while not self._is_closed:
                 self.wakeup.clear()
                 now = time.monotonic()
                 entries = list(self.entries.copy())
+
+                wake_at = now + _SAMPLE_SECONDS
+                with errors.catching():
+                    self._run_due_tasks(entries, now)
+                    wake_at = min(wake_at, self._report_at, self._watch_at)
+
                 for entry in entries:
-                    entry.sampler.sample(now)
+                    entry.runtime.heartbeat_problem = errors.problem
+                self.wakeup.wait(wake_at - time.monotonic())
 
-                if now >= report_at:
-                    report_at = now + heartbeats.INTERVAL_SECONDS
-                    due = entries
-                else:
-                    due = [entry for entry in entries if entry.is_stopping or not entry.started.is_set()]
-                if due:
-                    self._report(due, now)
+    def _run_due_tasks(self, entries: Sequence[_Entry], now: float) -> None:
+        """Sample, report and watch. A task that raises an exception stays due, so each further round fails too."""
+        for entry in entries:
+            entry.sampler.sample(now)
 
-                if now >= watch_at:
-                    watch_at = now + WATCH_SECONDS
-                    self._watch_inbox([entry.runtime for entry in entries if not entry.is_stopping])
-                    for entry in entries:
-                        entry.runtime.offered_sources = self._find_offered_sources(entry)
+        is_report_due = now >= self._report_at
+        due = [entry for entry in entries if is_report_due or entry.is_stopping or not entry.started.is_set()]
+        if due:
+            self._report(due, now)
+        if is_report_due:
+            self._report_at = now + heartbeats.INTERVAL_SECONDS
 
-                self.wakeup.wait(min(now + _SAMPLE_SECONDS, report_at, watch_at) - time.monotonic())
+        if now >= self._watch_at:
+            self._watch_inbox([entry.runtime for entry in entries if not entry.is_stopping])
+            for entry in entries:
+                entry.runtime.offered_sources = self._find_offered_sources(entry)
+            self._watch_at = now + WATCH_SECONDS
 
     def _report(self, entries: Sequence[_Entry], now: float) -> None:
         stopping = {entry for entry in entries if entry.is_stopping}
@@ -350,10 +363,13 @@ class _Sender:
         try:
             has_holds, is_any_paused = self._run_sql(partial(find_holds_and_pauses, consumers=consumers), writes=False)
             open_pauses = self._run_sql(pauses.read_open, writes=False) if is_any_paused else {}
-        except Exception as error:  # noqa: BLE001 - each consumer now queries for itself, and reports its own error
-            _log.debug("could not look for the consumers' holds and pauses: %s", type(error).__name__)
+        except Exception as error:  # Each consumer now queries for itself, and reports its own outage.
             for runtime in runtimes:
                 runtime.hold_watch.record(must_poll=True)
+            if is_bug(error):
+                raise
+
+            _log.debug("could not look for the consumers' holds and pauses: %s", type(error).__name__)
             return
 
         for runtime, must_poll in zip(runtimes, has_holds, strict=True):

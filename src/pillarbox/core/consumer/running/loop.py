@@ -208,7 +208,8 @@ class ConsumerLoop:
         context = self._context
         state = self._queue.snapshot()
         outages = (self._database_outage.reason, context.outage.reason, self._poller.outage_reason)
-        errors = [*outages, *state.errors, context.internal_errors.problem]
+        failing_threads = (context.heartbeat_problem, self._renewer.errors.problem, self._watchdog.errors.problem)
+        errors = [*outages, *state.errors, context.internal_errors.problem, *failing_threads]
         since_poll = context.clock.monotonic() - self._poller.polled_at
         overdue = self._watchdog.seconds_overdue()
         return state._replace(seconds_since_poll=since_poll, errors=errors, seconds_overdue=overdue)

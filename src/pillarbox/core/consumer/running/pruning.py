@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
@@ -34,7 +34,7 @@ from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.queries.audit_log import HISTORY_SECONDS, Action
 from pillarbox.errors import DatabaseError, PillarboxError
 from pillarbox.support.config.models import RetentionConfig
-from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.process.periodic import repeating
 from pillarbox.support.text.logs import get_logger
 from pillarbox.support.text.masking import mask_text
 from pillarbox.support.text.wording import age
@@ -75,26 +75,16 @@ class _ScanLock:
 _scan_locks: Final = Registry[_ScanLock]()
 
 
-@contextmanager
-def prune_in_background(runtime: ConsumerContext, retention: RetentionConfig) -> Iterator[None]:
+def prune_in_background(runtime: ConsumerContext, retention: RetentionConfig) -> AbstractContextManager[None]:
     """Prune periodically until the block ends."""
-    stopping = threading.Event()
     pause = _INTERVALS_BETWEEN_SCANS * retention.interval
 
-    def run() -> None:
-        stopping.wait(retention.interval)
-        while not stopping.is_set():
-            if runtime.health().ready:
-                prune_if_due(runtime, retention, stopping, share=_BACKGROUND_SHARE, min_pause=pause)
-            stopping.wait(pause)
+    def prune(stopping: threading.Event) -> None:
+        if runtime.health().ready:
+            prune_if_due(runtime, retention, stopping, share=_BACKGROUND_SHARE, min_pause=pause)
 
-    thread = create_thread(target=run, name=f"pillarbox-pruner-{runtime.name}", daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        stopping.set()
-        thread.join(_STOP_TIMEOUT)
+    name = f"pillarbox-pruner-{runtime.name}"
+    return repeating(prune, name=name, interval=pause, first_delay=retention.interval, stop_timeout=_STOP_TIMEOUT)
 
 
 def prune_if_due(

@@ -38,6 +38,7 @@ from pillarbox.db.inspection import is_multi_primary
 from pillarbox.db.outages import OutageTracker
 from pillarbox.db.raw_sql import fetch
 from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.process.periodic import ThreadErrors
 from pillarbox.support.text.logs import get_logger
 
 log = get_logger("pillarbox.relay")
@@ -215,9 +216,11 @@ class LockSession:
         return {name for name, checks in self._observer.free_checks_by_relay.items() if checks > 1} - {self._relay_id}
 
     def run(self, stopping: threading.Event) -> None:
+        errors = ThreadErrors()
         try:
             while not self._is_disabled and not stopping.wait(self.check_interval):
-                self.check()
+                with errors.catching():
+                    self.check()
         finally:
             self.close()
 
