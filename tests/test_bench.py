@@ -407,7 +407,8 @@ class TestHandlers:
     @pytest.mark.timeout(600)
     @pytest.mark.usefixtures("postgres_url", "redis_url")
     @pytest.mark.parametrize(
-        "case", ["latency", "wait", "session", "connection", "network", "read-wait-equal-connections"]
+        "case",
+        ["latency", "latency-session", "wait", "session", "connection", "network", "read-wait-equal-connections"],
     )
     def test_every_contender_is_measured_and_shown(self, case: str, capsys: pytest.CaptureFixture[str]) -> None:
         sizes = "--rounds 1 --seconds 0.1 --sparse-events 1 --waiting 20"
@@ -417,6 +418,17 @@ class TestHandlers:
         assert list(summary["median"]) == [contender.name for contender in CASES[case].contenders]
         sections = render_sections({f"handlers-{case}": summary})
         assert sections["handlers"].startswith("|")
+
+    @pytest.mark.usefixtures("mysql_url")
+    def test_a_quiet_service_is_measured_on_mysql(
+        self, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setitem(CASES, "latency-quiet", CASES["latency-quiet"]._replace(interval=0.5))
+        sizes = "--rounds 1 --sparse-events 1"
+        assert main(["handlers", "latency-quiet", "--database", "mysql", *sizes.split(), "--json"]) == 0
+
+        table = render_sections({"quiet": json.loads(capsys.readouterr().out)})["handlers"]
+        assert "| MySQL: Commit to INSERT, one event every 0.5 s, median ms |" in table
 
 
 @pytest.mark.usefixtures("postgres_url")

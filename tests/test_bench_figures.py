@@ -10,6 +10,7 @@ from bench.__main__ import parser
 from bench.commands.figures import render_files, render_sections, render_sizing_sections, replace_figures
 from bench.commands.record import RESULTS, load_results
 from bench.peers.report import read_latency_ratio
+from bench.readme import render_speed
 from bench.runs import RUNS, Summary
 from bench.tables import Results
 
@@ -117,3 +118,16 @@ def test_each_row_names_its_own_recording_and_duration() -> None:
         "",
         "<sup>2</sup> Recorded on 2026-01-02 at commit bbb, with 8 cores (Fast). The CPU was already 90% busy.",
     ]
+
+
+@pytest.mark.parametrize(
+    ("pgqueuer", "cells"),
+    [([1, 2, 3], "| 5.0 | PEER: **2.0** |"), ([1, 2, 4], "| 5.0 (4.0–6.0) | PEER: 2.0 (1.0–4.0) |")],
+)
+def test_the_readme_shows_a_lead_only_if_the_ranges_do_not_overlap(pgqueuer: list[float], cells: str) -> None:
+    rounds = {"Pillarbox, sync": [4, 5, 6], "PgQueuer, with an inbox": pgqueuer}
+    quiet = {"rounds": rounds, "unit": "ms", "interval": 15}
+
+    table = render_speed(load_results() | {"handlers-latency-quiet": quiet}, "en")
+
+    assert f"after 15 idle seconds {cells}" in table.replace("PgQueuer with an inbox", "PEER")

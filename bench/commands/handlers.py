@@ -1,11 +1,13 @@
 """Compare handlers on the database broker with the same handlers in job queues, DBOS and a hand-written consumer.
 
-Each contender has one worker and its own PostgreSQL database. The workers start once, and take turns.
+Each contender has one worker and its own database. The workers start once, and take turns.
 They have their default settings, except in the ``equal-connections`` cases.
 
 - Rate: one transaction adds a backlog, and the time runs from its commit until the last handler ends. This includes
   Pillarbox's relay. Each round lasts at least ``--seconds``.
-- Latency: the time from the commit to the handler, for one event per second.
+- Latency: the time from the commit to the handler, for one event per second, or for one every 15 s (``latency-quiet``).
+
+On MySQL, only Pillarbox's synchronous worker is measured. The job queues need PostgreSQL.
 
 The ``retries`` cases compare two Pillarbox workers. In one of them, many events of other keys wait for a retry.
 The first run installs the job queues into ``.bench/peers``.
@@ -32,13 +34,13 @@ from bench.peers.contenders import install_peers
 from bench.runs import Summary
 from bench.servers import find_server, log_progress
 
-LATENCY_INTERVAL = 1.0
 WARM_UP_EVENTS = 12  # Drivers prepare a statement only after several uses.
 
 
 def add_parser(commands: Any) -> None:
     parser: argparse.ArgumentParser = commands.add_parser("handlers", help="compare handlers with job queues")
     parser.add_argument("case", choices=CASES)
+    parser.add_argument("--database", choices=("postgres", "mysql"), default="postgres")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=10, help="the minimum duration of a round")
     parser.add_argument("--sparse-events", type=int, default=15, help="events per round for the latency")
@@ -53,13 +55,16 @@ def run(options: argparse.Namespace) -> Summary:
     case = CASES[options.case]
     own = [contender for contender in case.contenders if not contender.is_peer]
     contenders = [*(own if options.no_peers else case.contenders)]
+    if options.database == "mysql":
+        own = [contender for contender in own if not contender.is_async]
+        contenders = own.copy()
     if options.baseline:
         contenders += [each._replace(name=f"{each.name} (baseline)", python=options.baseline) for each in own]
 
     peers = {peer.name: install_peers().get(peer.package) for peer in contenders if peer.is_peer}
     conditions = {"delay_ms": case.delay_ms, "connections": case.connections}
     with ExitStack() as stack:
-        pipelines = [stack.enter_context(start_pipeline(contender, case)) for contender in contenders]
+        pipelines = [stack.enter_context(start_pipeline(contender, case, options.database)) for contender in contenders]
         for pipeline in pipelines:
             pipeline.send(1)  # This waits for the worker to start.
             if pipeline.contender.has_waiting_events:
@@ -68,7 +73,8 @@ def run(options: argparse.Namespace) -> Summary:
                 pipeline.send(options.waiting)  # Both sides then have outbox and broker tables of the same size.
 
         if case.is_latency:
-            rounds = measure_latencies(pipelines, options.rounds, options.sparse_events)
+            rounds = measure_latencies(pipelines, options.rounds, options.sparse_events, case.interval)
+            conditions["interval"] = case.interval
         else:
             rounds, conditions["shortest_seconds"] = measure_rates(pipelines, options.rounds, options.seconds)
 
@@ -83,7 +89,7 @@ def run(options: argparse.Namespace) -> Summary:
         "rounds": rounds,
         **conditions,
         "peers": peers,
-        "versions": {"postgres": find_server("postgres").version},
+        "versions": {options.database: find_server(options.database).version},
         "machine": machine.facts(),
     }
 
@@ -104,15 +110,19 @@ def measure_rates(pipelines: Sequence[Pipeline], rounds: int, seconds: float) ->
     return rates, round(min(durations), 2)
 
 
-def measure_latencies(pipelines: Sequence[Pipeline], rounds: int, events: int) -> dict[str, list[float]]:
-    """Return each contender's median milliseconds in each round."""
+def measure_latencies(
+    pipelines: Sequence[Pipeline], rounds: int, events: int, interval: float
+) -> dict[str, list[float]]:
+    """Return each contender's median milliseconds in each round. Each gets an event every ``interval`` seconds."""
     for pipeline in [*pipelines] * WARM_UP_EVENTS:
         pipeline.send(1)
 
     samples: dict[str, list[float]] = {pipeline.contender.name: [] for pipeline in pipelines}
+    send_at = time.monotonic() + interval
     for pipeline in [*pipelines] * rounds * events:
+        time.sleep(max(0.0, send_at - time.monotonic()))
         # The pauses vary in length, so that the events do not stay in step with a worker's polling.
-        time.sleep(LATENCY_INTERVAL / len(pipelines) * random.uniform(0.7, 1.0))
+        send_at = time.monotonic() + interval / len(pipelines) * random.uniform(0.85, 1.15)
         samples[pipeline.contender.name].append(pipeline.send(1) * 1000)
 
     return {

@@ -47,7 +47,8 @@ MANY_WAITING = "Events wait for a retry"
 class Case(NamedTuple):
     """The work of a handler (see `Worker`). The figure is events per second, or milliseconds with ``is_latency``.
 
-    ``delay_ms`` is added to each round trip between the worker and the database.
+    ``delay_ms`` is added to each round trip between the worker and the database. For a latency, ``interval`` is the
+    number of seconds between two events of a contender.
     """
 
     contenders: tuple[Contender, ...]
@@ -55,6 +56,7 @@ class Case(NamedTuple):
     waits: bool = False
     insert: Insert | None = None
     is_latency: bool = False
+    interval: float = 1.0
     delay_ms: float = 0
     connections: int | None = None
 
@@ -67,6 +69,8 @@ _WRITERS = (SYNC, ASYNC, PGQUEUER_WITH_INBOX, PGQUEUER)
 
 CASES = {
     "latency": Case((SYNC, ASYNC, PGQUEUER), is_latency=True),
+    "latency-session": Case((SYNC, ASYNC, PGQUEUER_WITH_INBOX), insert="session", is_latency=True),
+    "latency-quiet": Case((SYNC, ASYNC, PGQUEUER_WITH_INBOX), insert="session", is_latency=True, interval=15),
     "empty": Case((SYNC, ASYNC, PGQUEUER)),
     "wait": Case((SYNC, ASYNC, PGQUEUER, CELERY, PROCRASTINATE), waits=True),
     "session": Case((SYNC, ASYNC, HAND_WRITTEN, DBOS, PGQUEUER_WITH_INBOX, PGQUEUER), insert="session"),

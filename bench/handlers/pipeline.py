@@ -9,9 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 
-import psycopg
 from redis import Redis
-from sqlalchemy import make_url
+from sqlalchemy import NullPool, create_engine, make_url
 
 from bench.handlers import RECORD, Worker
 from bench.handlers.cases import CELERY, HAND_WRITTEN, PGQUEUER_WITH_INBOX, Case, Contender
@@ -24,11 +23,12 @@ from services.access import unique
 TIMEOUT = 120.0
 MIN_BACKLOG = 8
 WARM_UP_SECONDS = 0.5
+_CREATE_INBOX = 'CREATE TABLE inbox (event_id text COLLATE "C" PRIMARY KEY, applied_at timestamptz)'
 
 
 @dataclass(slots=True)
 class Pipeline:
-    """The running writer and worker of one contender. ``database`` is a libpq URL."""
+    """The running writer and worker of one contender. ``database`` is a SQLAlchemy URL."""
 
     contender: Contender
     writer: Child
@@ -86,8 +86,8 @@ class Pipeline:
             raise RuntimeError(f"{self.contender.name} did not write one inbox record for each event")
 
     def _query(self, query: str) -> object:
-        with psycopg.connect(self.database) as connection:
-            return connection.execute(query).fetchone()
+        with create_engine(self.database, poolclass=NullPool).connect() as connection:
+            return tuple(connection.exec_driver_sql(query).one())
 
     def _wait_until(self, condition: Callable[[], bool], interval: float) -> None:
         deadline = time.monotonic() + TIMEOUT
@@ -98,21 +98,22 @@ class Pipeline:
 
 
 @contextmanager
-def start_pipeline(contender: Contender, case: Case) -> Iterator[Pipeline]:
+def start_pipeline(contender: Contender, case: Case, server: str = "postgres") -> Iterator[Pipeline]:
     """Yield a pipeline with a new database. Its worker may still be starting."""
     with ExitStack() as stack:
-        url = stack.enter_context(fresh_database("postgres"))
+        database = stack.enter_context(fresh_database(server))
         queue = unique("handlers")
-        libpq_url = make_url(url).set(drivername="postgresql").render_as_string(hide_password=False)
-        with psycopg.connect(libpq_url) as connection:
-            connection.execute("CREATE TABLE effect (number bigint)")
-            connection.execute('CREATE TABLE inbox (event_id text COLLATE "C" PRIMARY KEY, applied_at timestamptz)')
+        with create_engine(database, poolclass=NullPool).begin() as connection:
+            connection.exec_driver_sql("CREATE TABLE effect (number bigint)")
+            if server == "postgres":
+                connection.exec_driver_sql(_CREATE_INBOX)
 
+        url = database
         if contender == CELERY:
             url = find_server("redis").url
             stack.callback(_delete_keys, url, prefix=queue)
         elif contender.is_peer:
-            url = libpq_url
+            url = make_url(url).set(drivername="postgresql").render_as_string(hide_password=False)
 
         log = stack.enter_context(NamedTemporaryFile(prefix="pillarbox-bench-")).name
         settings = Worker(
@@ -134,7 +135,7 @@ def start_pipeline(contender: Contender, case: Case) -> Iterator[Pipeline]:
         worker = stack.enter_context(start_child("peer", config | {"worker": settings}, python=python))
         if contender == CELERY:
             stack.callback(worker.terminate)  # Killing the worker would leave its child processes running.
-        yield Pipeline(contender, writer, libpq_url, Path(log))
+        yield Pipeline(contender, writer, database, Path(log))
 
 
 def _delete_keys(url: str, prefix: str) -> None:

@@ -11,6 +11,8 @@ from bench.tables import NOT_RECORDED, Figure, Row, format_contenders, recorded_
 
 LABELS = {
     "latency": "Commit to handler, median ms",
+    "latency-session": "Commit to INSERT, one event per second, median ms",
+    "latency-quiet": "Commit to INSERT, one event every {interval:g} s, median ms",
     "empty": "Empty handler",
     "wait": "Waits 50 ms",
     "session": "INSERT through a session",
@@ -50,4 +52,8 @@ def _rows(summary: Summary, names: Sequence[str]) -> Iterator[Row]:
         duration = f"at least {int(summary['shortest_seconds'])}"
     else:
         duration = f"about {summary['target_seconds']:g}" if "target_seconds" in summary else "-"
-    yield LABELS[summary["case"]].format_map(summary), *cells, duration
+
+    label = LABELS[summary["case"]].format_map(summary)
+    if "mysql" in summary.get("versions", ()):
+        label = f"MySQL: {label}"
+    yield label, *cells, duration

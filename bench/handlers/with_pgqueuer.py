@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from typing import Any
 
 import asyncpg
 import uvloop
@@ -55,13 +56,14 @@ async def _work(worker: Worker) -> None:
         if worker.waits:
             await asyncio.sleep(WAIT_SECONDS)
 
-    async def handle_with_session(event_id: str, number: int) -> None:
+    async def handle_with_session(event_id: str, payload: dict[str, Any]) -> None:
         async with AsyncSession(engine) as session, session.begin():  # It takes a connection at its first statement.
             if worker.reads:
                 await session.execute(QUERY)
             await wait()
             if not worker.has_inbox or await session.scalar(INBOX_STATEMENT, {"event_id": event_id}):
-                await session.execute(STATEMENT, {"number": number})
+                await session.execute(STATEMENT, {"number": payload["number"]})
+            record(payload)  # Before the commit, as in Pillarbox's handler.
 
     async def handle_with_connection(event_id: str, number: int) -> None:
         if not worker.has_inbox:
@@ -76,8 +78,10 @@ async def _work(worker: Worker) -> None:
     async def handle(job: Job) -> None:
         payload = json.loads(job.payload)
         if worker.insert == "session":
-            await handle_with_session(f"{job.id:036}", payload["number"])  # The ID is as long as a UUID.
-        elif worker.insert == "connection":
+            await handle_with_session(f"{job.id:036}", payload)  # The ID is as long as a UUID.
+            return
+
+        if worker.insert == "connection":
             await handle_with_connection(f"{job.id:036}", payload["number"])
         else:
             await wait()
