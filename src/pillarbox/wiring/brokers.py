@@ -13,6 +13,7 @@ from pillarbox.db.inspection import is_inbox_only
 from pillarbox.errors import ConfigError
 from pillarbox.support.config.import_path import is_import_path
 from pillarbox.support.config.locations import BrokerValue, BrokerWithOptions, PublisherObject, with_options
+from pillarbox.support.config.models import check_broker_not_empty
 from pillarbox.support.introspection import signature_of
 from pillarbox.wiring.databases import open_installation, open_tables, resolve_database
 from pillarbox.wiring.settings import advise_setting, import_setting, require_setting
@@ -56,13 +57,7 @@ def require_broker(config: Config) -> None:
 
 def require_broker_or_tasks(config: Config) -> None:
     """Raise ConfigError (PB-001) if a relay with these settings could publish nothing, or has an empty broker."""
-    if config.broker == "" and config.tasks:  # This usually comes from a missing environment variable.
-        raise ConfigError(
-            "The setting `broker` is empty.",
-            fix=f"{advise_setting('broker', 'kafka://host:9092')} To send only tasks, remove the setting and"
-            " its environment variable.",
-        )
-
+    check_broker_not_empty(config)
     if not (config.broker or config.tasks):
         raise ConfigError(
             "No broker is given, and no application for tasks.",

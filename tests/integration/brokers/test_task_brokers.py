@@ -14,12 +14,14 @@ from dramatiq.brokers.redis import RedisBroker
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 from pika.adapters.blocking_connection import BlockingChannel
+from sqlalchemy import make_url
 
 from pillarbox import Topic
 from pillarbox.brokers import BrokerIdentity, Confirmed, Message, Outcome, Rejected
 from pillarbox.brokers.tasks.discovery import load_applications
 from pillarbox.brokers.tasks.publisher import TaskPublisher
 from pillarbox.core.relay.sql.broker_registry import is_same_task_broker
+from pillarbox.errors import AccessDeniedError
 from pillarbox.events.event import to_message
 from pillarbox.frameworks.celery.capture import capture_events
 from pillarbox.frameworks.dramatiq import configure
@@ -114,12 +116,36 @@ def test_a_task_waits_if_the_relays_application_lacks_its_queue(redis: OwnRedis)
         assert_rejected(publish(older, celery_task(newer, queue="mail")), "destination")
 
 
-def test_tasks_wait_while_redis_is_out_of_memory(redis: OwnRedis) -> None:
-    redis.client.config_set("maxmemory", 1)
+@pytest.mark.parametrize("setting", ["maxmemory", "min-replicas-to-write"])
+def test_a_redis_that_refuses_all_writes_has_an_outage(redis: OwnRedis, setting: str) -> None:
+    with celery_app(redis.url) as app:
+        for target, task in [(app, celery_task(app)), (dramatiq_broker(redis.url), dramatiq_task())]:
+            with open_publisher(target) as publisher:
+                publisher.open()
+                redis.client.config_set(setting, 1)
+                (outcome,) = publisher.publish([task])
+                redis.client.config_set(setting, 0)
+
+            assert (outcome.scope, outcome.certain) == ("broker", True)
+
+
+def test_a_redis_key_of_the_wrong_type_stops_only_its_queue(redis: OwnRedis) -> None:
+    redis.client.mset({"celery": "text", "dramatiq:default": "text"})
 
     assert_rejected(publish(dramatiq_broker(redis.url), dramatiq_task()), "route")
     with celery_app(redis.url) as app:
         assert_rejected(publish(app, celery_task(app)), "route")
+
+
+@pytest.mark.parametrize("create", [celery_app, dramatiq_broker])
+@pytest.mark.parametrize("server", ["redis", "rabbitmq"])
+def test_a_wrong_password_is_reported_as_denied_access(create: Any, server: str, request: Any) -> None:
+    url = make_url(request.getfixturevalue(f"{server}_url")).set(username="nobody", password="wrong", query={})
+    with (
+        open_publisher(create(url.render_as_string(hide_password=False))) as publisher,
+        pytest.raises(AccessDeniedError),
+    ):
+        publisher.open()
 
 
 # Dramatiq

@@ -194,6 +194,26 @@ def test_tasks_follow_a_failover_in_which_the_old_primary_keeps_its_connections(
     assert successor.client.llen("celery" if library == "celery" else "dramatiq:default") == 20
 
 
+@pytest.mark.parametrize("library", ["celery", "dramatiq"])
+def test_a_user_who_may_use_only_its_own_keys_leaves_a_replica_too(
+    harness: OutboxHarness, stack: ExitStack, redis_url: str, library: str
+) -> None:
+    folder = Path(stack.enter_context(TemporaryDirectory()))
+    user = "user default on nopass ~celery* ~_kombu* ~dramatiq* &* +@all"
+    old, new = (stack.enter_context(own_redis(f"{user}\nunixsocket {folder / name}")) for name in ("old", "new"))
+    old.client.replicaof("127.0.0.1", free_port())
+
+    if library == "celery":
+        target = celery_app(stack, f"{old.url};{new.url}")
+    else:
+        (folder / "primary").symlink_to("old")
+        target = dramatiq_actor(RedisBroker(url=f"unix://{folder / 'primary'}"))
+        target.broker.client.ping()
+        (folder / "new").rename(folder / "primary")
+
+    assert_all_are_sent(harness, target)
+
+
 def test_events_continue_while_a_client_is_still_connecting(
     harness: OutboxHarness, stack: ExitStack, primary: OwnRedis
 ) -> None:

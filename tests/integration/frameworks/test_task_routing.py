@@ -183,7 +183,7 @@ def test_an_empty_broker_is_refused_beside_an_application(
     harness: OutboxHarness, create_app: CreateApp, inline: Inline
 ) -> None:
     app = create_app("shop", UNREACHABLE)
-    with pytest.raises(errors.ConfigError, match="`broker` is empty"):
+    with pytest.raises(errors.ConfigError, match="`broker`.* is empty"):
         relay_for(harness.url, "", tasks=app)
 
     inline.monkeypatch.setitem(sys.modules, "shop", SimpleNamespace(app=app))
@@ -657,6 +657,7 @@ def test_a_full_queue_delays_only_its_own_tasks(
         assert relay.stats.unknown == 0
         assert relay.health().ready
         assert (finding.cause, finding.subject.rpartition("/")[2]) == ("destination-rejects", "full")
+        assert "may be full" in finding.evidence[0]
         assert_no_attempt_was_used(harness)
 
         management.set_policy("full", max_length=1000)

@@ -12,8 +12,9 @@ from dramatiq.brokers.stub import StubBroker
 from dramatiq.middleware import MiddlewareError
 
 from pillarbox.brokers.publishing import BrokerIdentity, Confirmed, Outcome, Rejected
-from pillarbox.brokers.tasks.errors import cause_of_reply, check_writable, is_read_only
+from pillarbox.brokers.tasks.errors import FULL_QUEUE, cause_of_reply, check_writable, is_read_only, refuses_all_writes
 from pillarbox.brokers.tasks.publisher import Send, TaskApplication
+from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import application_name, split_task_destination
 from pillarbox.events.message import Message
 from pillarbox.support import test_mode
@@ -61,14 +62,22 @@ class DramatiqApplication(TaskApplication):
             del self._broker.connection
 
     def _connect_to_redis(self) -> None:
-        client = self._broker.client
         try:
-            check_writable(client)
-        except Exception:  # noqa: BLE001 - The second attempt reports an error that remains.
-            # After a failover, the pool's connections may still lead to the old primary. The application may be using
-            # some of them, if the relay is embedded.
-            _close_idle_connections(client.connection_pool)
-            check_writable(client)
+            check_writable(self._broker.client)
+        except Exception as error:
+            self._leave_replica(error)
+            raise
+
+    def _leave_replica(self, error: Exception) -> None:
+        """After a failover, close the pool's connections, which may still lead to the old primary."""
+        if not is_read_only(error):
+            return
+
+        pool = self._broker.client.connection_pool
+        if "inuse_connections" in signature(pool.disconnect).parameters:
+            pool.disconnect(inuse_connections=False)  # If the relay is embedded, the application may be using some.
+        else:  # The BlockingConnectionPool of older versions of redis-py can only close all its connections.
+            pool.disconnect()
 
     @contextmanager
     def open_redis_client(self, timeout: float) -> Iterator[Any]:
@@ -89,6 +98,10 @@ class DramatiqApplication(TaskApplication):
         except MiddlewareError as error:
             return Rejected(f"a middleware refused it: {type(error).__name__}: {error}")
         except Exception as error:
+            self._leave_replica(error)
+            if refuses_all_writes(error):
+                raise BrokerUnavailableError(f"{self.identity} refuses all tasks: {error}") from error
+
             refusal = self._find_refusal(error)
             if refusal is None:
                 raise
@@ -101,7 +114,7 @@ class DramatiqApplication(TaskApplication):
         if self._is_redis:
             from redis import ResponseError
 
-            if isinstance(error, ResponseError) and not is_read_only(error):
+            if isinstance(error, ResponseError):
                 return Rejected(f"{type(error).__name__}: {error}", scope="route")
 
         if self._is_rabbitmq and isinstance(error, dramatiq.ConnectionClosed):  # Dramatiq wraps all of pika's errors.
@@ -109,7 +122,7 @@ class DramatiqApplication(TaskApplication):
 
             reply = error.message
             if isinstance(reply, NackError):
-                return Rejected("RabbitMQ refused the message (nack). The queue may be full.", scope="route")
+                return Rejected(FULL_QUEUE, scope="route")
             if isinstance(reply, ChannelClosedByBroker | UnroutableError):
                 return Rejected(repr(reply), scope="route", cause=cause_of_reply(reply))
 
@@ -131,13 +144,6 @@ class DramatiqApplication(TaskApplication):
         address = getattr(pool, "service_name", None) or options.get("path") or address  # Sentinel, or a Unix socket
         namespace = f"database {options.get('db', 0)}, namespace {self._broker.namespace}"
         return BrokerIdentity("redis", (address,), namespace)
-
-
-def _close_idle_connections(pool: Any) -> None:
-    if "inuse_connections" in signature(pool.disconnect).parameters:
-        pool.disconnect(inuse_connections=False)
-    else:  # The BlockingConnectionPool of older versions of redis-py can only close all its connections.
-        pool.disconnect()
 
 
 def _notices_missing_queue() -> bool:

@@ -12,7 +12,8 @@ from typing import Any, Final
 
 from pillarbox.brokers.ordering import OUT_OF_TIME, publish_one_by_one
 from pillarbox.brokers.publishing import BrokerIdentity, Confirmed, Outcome, Publisher, PublisherCapabilities, Rejected
-from pillarbox.errors import BrokerError, BrokerUnavailableError
+from pillarbox.brokers.tasks.errors import cause_of_reply
+from pillarbox.errors import AccessDeniedError, BrokerError, BrokerUnavailableError
 from pillarbox.events.message import Message
 from pillarbox.support.process.background_work import create_thread
 
@@ -128,7 +129,9 @@ class TaskPublisher(Publisher):
             connection.close()
             if isinstance(error, BrokerError):
                 raise
-            raise BrokerUnavailableError(f"{failure}: {type(error).__name__}: {error}") from error
+
+            error_class = AccessDeniedError if cause_of_reply(error) == "access-denied" else BrokerUnavailableError
+            raise error_class(f"{failure}: {type(error).__name__}: {error}") from error
 
         self._connection = connection
         return connection

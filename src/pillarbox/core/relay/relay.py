@@ -49,8 +49,9 @@ class Relay(ABC):
 
         Args:
             until_empty: Return as soon as no event is ready to be published. The relay still waits for an outage of
-                any of its brokers to end, but raises all other errors, such as denied access and missing tables. It
-                does not prune old events. Defaults to False.
+                any of its brokers to end, but raises all other errors, such as denied access and missing tables.
+                Messages for which the relay has no broker stay in the outbox. It does not prune old events.
+                Defaults to False.
             outage_timeout: The maximum number of seconds to wait for an unavailable broker. If it is set, the relay
                 also raises unexpected errors instead of restarting. Defaults to waiting indefinitely.
             restart_on_any_error: Also restart after an error that waiting cannot resolve, instead of raising it.

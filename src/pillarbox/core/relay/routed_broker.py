@@ -134,7 +134,7 @@ class RoutedBroker:
             return None if self.is_connected else self._failure
 
     def reconnect_if_down(self) -> None:
-        if self._failure is not None and not self.is_connected:
+        if self._failure is not None:
             self._connect_in_background()
 
     def close(self) -> None:
@@ -144,7 +144,7 @@ class RoutedBroker:
     def _connect_in_background(self) -> None:
         """Start the thread that connects, unless it runs already or a batch still uses the publisher."""
         is_connecting = self._thread is not None and self._thread.is_alive()
-        if is_connecting or self._batches_in_flight:
+        if is_connecting or self.is_connected or self._batches_in_flight:  # The thread may have just succeeded.
             return
 
         if self._failure is not None:

@@ -42,6 +42,8 @@ class Checks(TestCase):
     def test_only_a_project_without_the_setting_sends_only_tasks(self):
         with override_settings(PILLARBOX={"TASKS": ["shop"]}):
             assert check_output() == ""
+            with mock.patch.dict("os.environ", PILLARBOX_BROKER=""):
+                assert "PILLARBOX_BROKER is empty" in check_output()
 
         with (
             override_settings(PILLARBOX={"BROKER": " ", "TASKS": ["shop"]}),
