@@ -183,7 +183,7 @@ def test_an_empty_broker_is_refused_beside_an_application(
     harness: OutboxHarness, create_app: CreateApp, inline: Inline
 ) -> None:
     app = create_app("shop", UNREACHABLE)
-    with pytest.raises(errors.ConfigError, match="`broker`.* is empty"):
+    with pytest.raises(errors.ConfigError, match=r"`broker`.* is empty"):
         relay_for(harness.url, "", tasks=app)
 
     inline.monkeypatch.setitem(sys.modules, "shop", SimpleNamespace(app=app))
