@@ -15,10 +15,11 @@ import pytest
 
 from pillarbox.brokers import BrokerIdentity, Publisher
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.brokers.tasks.publisher import Send, TaskApplication
+from pillarbox.brokers.tasks.publisher import Send
 from pillarbox.core.relay import Relay
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.broker_registry import BrokerRegistry
+from tests.support.relay.applications import FakeApplication
 
 APPLICATION = "celery:shop"
 TASK_QUEUE = "celery:shop/mail"
@@ -26,7 +27,7 @@ TASK_QUEUE = "celery:shop/mail"
 FormName = Literal["only-events", "events-after-a-task", "tasks"]
 
 
-class PublisherApplication(TaskApplication):
+class PublisherApplication(FakeApplication):
     """A task application that sends through a publisher."""
 
     name = APPLICATION

@@ -22,9 +22,10 @@ from pillarbox.brokers.publishing import (
     Unknown,
     Withheld,
 )
-from pillarbox.brokers.tasks.publisher import Send, TaskApplication
+from pillarbox.brokers.tasks.publisher import Send
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.message import Message
+from tests.support.relay.applications import FakeApplication
 from tests.support.rounds.faults import FaultInjector, crashed_publisher_error
 
 
@@ -186,7 +187,7 @@ class FaultyPublisher(Publisher):
         return not self._broker.faults_stopped and self._random.random() < probability
 
 
-class FaultyApplication(TaskApplication):
+class FaultyApplication(FakeApplication):
     """One relay's application for tasks. Its broker fails independently of the relay's other brokers."""
 
     def __init__(self, name: str, publisher: FaultyPublisher) -> None:

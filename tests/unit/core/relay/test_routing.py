@@ -20,6 +20,7 @@ from pillarbox.errors import BrokerUnavailableError
 from pillarbox_lab.conformance.publisher_harness import message
 from tests.support.deadlines import FOREVER
 from tests.support.fake_clock import FakeClock
+from tests.support.relay.applications import FakeApplication
 
 REFUSED = Rejected("the broker refused it")
 
@@ -28,7 +29,7 @@ def answer(message: Message) -> Outcome:
     return REFUSED if message.payload == b"refused" else Confirmed()
 
 
-class Shop(TaskApplication):
+class Shop(FakeApplication):
     name = "celery:shop"
     identity = BrokerIdentity("memory")
 
