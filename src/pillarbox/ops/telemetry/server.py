@@ -1,8 +1,9 @@
-"""A small HTTP server for `/health`, `/ready` and `/metrics`, with a limit on its threads and connections."""
+"""A small HTTP server for `/health`, `/ready` and `/metrics`, with limits on its connections and requests."""
 
 from __future__ import annotations
 
 import contextlib
+import io
 import json
 import socket
 import threading
@@ -30,6 +31,11 @@ REQUEST_TIMEOUT: Final = 5.0
 
 MAX_CONNECTIONS: Final = 32
 """The maximum number of open connections. Each has a thread."""
+
+MAX_REQUEST_BYTES: Final = 32 * 1024
+"""The limit for the request line and all headers together. A body is never read. Python's own limit is 6 MB."""
+
+_MAX_DISCARDED_BYTES: Final = 8 * 1024 * 1024
 
 
 class Response(NamedTuple):
@@ -214,6 +220,40 @@ class RequestHandler(BaseHTTPRequestHandler):
     timeout = REQUEST_TIMEOUT
     server_version = "pillarbox"
     sys_version = ""
+
+    def handle(self) -> None:
+        """Read one request up to the size limit, and let the base class parse it."""
+        with self.rfile:
+            head = self._read_head()
+            if len(head) > MAX_REQUEST_BYTES:
+                self._refuse_large_request()
+                return
+
+        self.rfile = io.BytesIO(head)
+        self.handle_one_request()
+
+    def _read_head(self) -> bytes:
+        """Return the request line and the headers, or their first `MAX_REQUEST_BYTES` + 1 bytes."""
+        head = bytearray()
+        while len(head) <= MAX_REQUEST_BYTES:
+            line = self.rfile.readline(MAX_REQUEST_BYTES + 1 - len(head))
+            head += line
+            if line in (b"\r\n", b"\n", b""):
+                break
+        return bytes(head)
+
+    def _refuse_large_request(self) -> None:
+        self.wfile.write(
+            b"HTTP/1.0 431 Request Header Fields Too Large\r\n"
+            b"Content-Type: text/plain; charset=utf-8\r\n\r\n"
+            b"The URL and the headers may have at most %d bytes.\n" % MAX_REQUEST_BYTES
+        )
+        self.request.shutdown(socket.SHUT_WR)
+
+        # Closing a socket that has unread data resets the connection, and the client would not see the response.
+        for _ in range(_MAX_DISCARDED_BYTES // MAX_REQUEST_BYTES):
+            if not self.rfile.read(MAX_REQUEST_BYTES):
+                break
 
     def do_GET(self) -> None:
         self.server.awaiting_request.pop(self.request, None)

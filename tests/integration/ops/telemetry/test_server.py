@@ -43,10 +43,10 @@ def address(relays: FakeRelays) -> Iterator[ListenAddress]:
         yield bound
 
 
-def get(address: ListenAddress, path: str, method: str = "GET") -> tuple[int, bytes]:
+def get(address: ListenAddress, path: str, method: str = "GET", **headers: str) -> tuple[int, bytes]:
     connection = http.client.HTTPConnection(address.host, address.port, timeout=10)
     try:
-        connection.request(method, path)
+        connection.request(method, path, headers=headers)
         response = connection.getresponse()
         return response.status, response.read()
     finally:
@@ -91,6 +91,33 @@ def test_idle_sockets_delay_no_probe_and_use_a_limited_number_of_threads(
             clients.enter_context(socket.create_connection(bound, timeout=10)).sendall(sent)
         assert get(bound, "/health")[0] == 200
         wait_until(lambda: threading.active_count() <= before + server.MAX_CONNECTIONS)
+
+
+@pytest.mark.parametrize(
+    ("path", "count", "size"),
+    [("/health", 1, 40_000), ("/health", 90, 400), ("/health", 90, 65_000), ("/health?" + "a" * 40_000, 0, 0)],
+    ids=["one header", "many headers", "megabytes", "URL"],
+)
+def test_a_large_request_gets_an_error(address: ListenAddress, path: str, count: int, size: int) -> None:
+    headers = {f"X-{number}": "a" * size for number in range(count)}
+
+    assert get(address, path, **headers) == (431, b"The URL and the headers may have at most 32768 bytes.\n")
+    assert get(address, "/health")[0] == 200
+
+
+def test_a_large_request_is_refused_before_it_ends(address: ListenAddress) -> None:
+    with socket.create_connection(address, timeout=10) as client:
+        client.sendall(b"GET /health HTTP/1.1\r\nX: a\r\n" + b" \r\n" * 20_000)
+        assert client.recv(100).startswith(b"HTTP/1.0 431")
+
+
+def test_a_scrape_with_a_long_bearer_token_is_answered(address: ListenAddress) -> None:
+    accept = "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5,*/*;q=0.1"
+
+    status, body = get(address, "/metrics", Authorization="Bearer " + "a" * 16_000, Accept=accept)
+
+    assert status == 200
+    assert body.endswith(b"# EOF\n")
 
 
 def test_an_idle_socket_is_closed(monkeypatch: pytest.MonkeyPatch, address: ListenAddress) -> None:
