@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final, NamedTuple
-from urllib.parse import parse_qsl
 
 from pydantic import BaseModel, ValidationError
 
@@ -26,9 +25,10 @@ from pillarbox.support.config.import_path import is_import_path
 from pillarbox.support.config.locations import describe_location
 from pillarbox.support.config.models import ENV_PREFIX, FLAGS, Config, OutboxConfig, environment_variable
 from pillarbox.support.config.section import LOADING, Section, explain
+from pillarbox.support.config.url_options import find_untrusted_option
 from pillarbox.support.process.run_relay import RUN_RELAY_VARIABLE
 from pillarbox.support.text.logs import get_logger
-from pillarbox.support.text.masking import mask_text
+from pillarbox.support.text.masking import describe_option, mask_text
 
 _FILE_NAME: Final = "pillarbox.toml"
 _FILE_VARIABLE: Final = "PILLARBOX_CONFIG"
@@ -41,14 +41,6 @@ _NON_SETTING_PREFIXES: Final = (
     RUN_RELAY_VARIABLE,
     "PILLARBOX_TEST_",
     "PILLARBOX_REQUIRE_SERVICES",
-)
-
-# With these options, librdkafka loads a shared library or runs a shell command.
-_KAFKA_CODE_OPTIONS: Final = frozenset(
-    {
-        *("plugin.library.paths", "ssl.engine.location", "ssl.providers", "sasl.kerberos.kinit.cmd"),
-        *("sasl.kerberos.principal", "sasl.kerberos.keytab"),  # Inserted into the default kinit command, unescaped.
-    }
 )
 
 
@@ -103,7 +95,7 @@ def load(
 
     Raises:
         ConfigError: A key is unknown or a value is invalid (PB-001).
-        UntrustedConfigFileError: The file found in `folder` is controlled by another user or would run code (PB-150).
+        UntrustedConfigFileError: The file found in `folder` is controlled by another user or could run code (PB-150).
     """
     explicit_path = file
     if not explicit_path and environ.get(_FILE_VARIABLE):
@@ -384,17 +376,27 @@ def _is_private_group(gid: int) -> bool:
 
 
 def _check_runs_no_code(path: Path, settings: Mapping[str, object]) -> None:
-    """Reject settings that would run code, even if the current user owns the file.
+    """Reject settings that could run code, even if the current user owns the file.
 
     Ownership proves nothing here, because the files of a cloned repository or an unpacked archive belong to the user.
     """
     for key, value in settings.items():
         name = key.rpartition(".")[2]
         imports_tasks = key == "tasks" and bool(value)
-        if imports_tasks or (isinstance(value, str) and _runs_code(name, value.strip())):
+        if imports_tasks or (isinstance(value, str) and _imports_code(name, value.strip())):
             raise UntrustedConfigFileError(
                 f"The setting {key} in {path.absolute()} would run code. A configuration file that is only found in"
                 " the working directory is not allowed to do that."
+            )
+
+        is_url = name in ("database", "broker") and isinstance(value, str)
+        url = str(value).strip()
+        option = find_untrusted_option(url) if is_url else None
+        if option is not None:
+            raise UntrustedConfigFileError(
+                f"The setting {key} in {path.absolute()} has {describe_option(url, option)}, whose name or value is"
+                " not known to be harmless. A configuration file that is only found in the working directory may use"
+                " only common URL options, because others can run code or send a local file to a server."
             )
 
 
@@ -404,17 +406,13 @@ def imports_user_code(config: Config) -> bool:
         return True
 
     settings = {"database": config.database, "broker": config.broker, "archive": config.retention.archive}
-    return any(isinstance(value, str) and _runs_code(name, value) for name, value in settings.items())
+    return any(isinstance(value, str) and _imports_code(name, value) for name, value in settings.items())
 
 
-def _runs_code(name: str, value: str) -> bool:
-    """Return whether the value names a Python object to import (`module:attribute`), or makes librdkafka run code."""
+def _imports_code(name: str, value: str) -> bool:
+    """Return whether the value of the setting `name` is a Python object to import (`module:attribute`)."""
     if name == "broker":
-        query = value.partition("?")[2]
-        options = {option.strip() for option, _ in parse_qsl(query)}
-        is_object = is_import_path(value) and not value.startswith("memory:")
-        return is_object or not options.isdisjoint(_KAFKA_CODE_OPTIONS)
-
+        return is_import_path(value) and not value.startswith("memory:")
     if name == "database":
         return is_import_path(value)
     return name == "archive" and ":" in value

@@ -98,6 +98,17 @@ def mask_whole_url(url: str) -> str:
     return prefix + _mask_after_scheme(rest, scheme)
 
 
+def describe_option(url: str, name: str) -> str:
+    """Name one of a URL's options for an error message, unless that name may be a part of a password.
+
+    >>> describe_option("amqp://mq?hartbeat=5", "hartbeat"), describe_option("amqp://mq?password=a&b=c", "b")
+    ("the option 'hartbeat'", 'an option')
+    """
+    _, _, shown_query = mask_whole_url(url).partition("?")
+    is_shown = any(option.startswith(f"{name}=") for option in shown_query.split("&"))
+    return f"the option {name!r}" if is_shown else "an option"
+
+
 def _mask_after_scheme(rest: str, scheme: str) -> str:
     """Mask the part of a server's URL that follows "://"."""
     # A password may contain an unescaped "/", "?" or "@", so the credentials end at the last "@".

@@ -1,0 +1,65 @@
+"""The URL options that a configuration file may use if Pillarbox has only found it in the working directory.
+
+Drivers have options that load a library, run a command or send a local file to the server. Some hide inside other
+options, such as libpq's `dsn`, so this module lists the harmless ones. Read the driver's code before you add one.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+from urllib.parse import unquote_plus
+
+_PLAIN_OPTIONS: Final = (
+    # Databases
+    *("host", "hostaddr", "port", "user", "dbname", "unix_socket", "charset", "client_encoding", "application_name"),
+    *("connect_timeout", "read_timeout", "write_timeout", "timeout", "target_session_attrs", "prepare_threshold"),
+    *("keepalives", "keepalives_idle", "keepalives_interval", "keepalives_count", "mode", "uri", "table_prefix"),
+    *("ssl", "sslmode", "sslrootcert", "sslcert", "channel_binding", "ssl_mode", "ssl_ca", "ssl_cert", "ssl_key"),
+    *("ssl_disabled", "ssl_check_hostname", "ssl_verify_cert", "ssl_verify_identity"),
+    # RabbitMQ, NATS and Redis
+    *("ca", "cert", "key", "verify", "tls", "heartbeat", "declare", "management", "allow_delivery_limit"),
+    *("allow_discard", "stream", "deduplicate", "durable", "replicas", "maxmemory_policy"),
+    # SQS and SNS
+    *("account", "profile", "endpoint"),
+    # Kafka
+    *("security.protocol", "sasl.mechanism", "sasl.mechanisms", "sasl.username", "client.id", "cloudevents.source"),
+    *("ssl.ca.location", "ssl.certificate.location", "ssl.key.location", "ssl.endpoint.identification.algorithm"),
+    *("enable.ssl.certificate.verification", "partitioner", "compression.type", "linger.ms", "batch.size"),
+    *("max.in.flight", "max.in.flight.requests.per.connection", "group.protocol", "session.timeout.ms"),
+)
+_PASSWORD_OPTIONS: Final = ("password", "sslpassword", "sasl.password", "ssl.key.password")
+
+HARMLESS_OPTIONS: Final = {
+    **dict.fromkeys(_PLAIN_OPTIONS, re.compile(r"[\w ./\\:,~@*\[\]-]*")),
+    **dict.fromkeys(_PASSWORD_OPTIONS, re.compile(r"[^\0]*")),
+    # With a colon, libpq loads the first part as a library.
+    "sslkey": re.compile(r"[\w./-]*"),
+    # The file's content is sent to the URL's host, so it must not be any file of the user, such as an SSH key.
+    "password_file": re.compile(r"/run/secrets/[\w-]+"),
+    # Other settings make the PostgreSQL server load a library.
+    "options": re.compile(r'(?: ?-c ?(?:search_path|pillarbox\.notify)=[\w,"$]*+)++'),
+}
+"""The decoded values that each option may have."""
+
+
+def find_untrusted_option(url: str) -> str | None:
+    """Return the name of the first option that is not known to be harmless, or None.
+
+    Parsers disagree about where the options begin if a URL has several question marks, so each of them starts an
+    option here. Names are not decoded, because a harmless name needs no encoding.
+
+    >>> find_untrusted_option("postgresql://db/shop?sslmode=require&sslkey=library.so:key")
+    'sslkey'
+    """
+    _, _, query = url.partition("?")
+    for option in query.replace("?", "&").split("&"):
+        if not option:
+            continue
+
+        name, _, value = option.partition("=")
+        allowed_values = HARMLESS_OPTIONS.get(name)
+        if allowed_values is None or not allowed_values.fullmatch(unquote_plus(value)):
+            return name
+
+    return None
