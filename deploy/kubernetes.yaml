@@ -40,6 +40,8 @@ spec:
       # The only writable folder. `pillarbox reconcile` needs it for temporary files and for `--out /tmp/FILE`.
       volumes:
         - {name: tmp, emptyDir: {}}
+      # Pillarbox does not use the Kubernetes API. Turn this on if your application does.
+      automountServiceAccountToken: false
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -125,6 +127,7 @@ spec:
       shareProcessNamespace: true
       volumes:
         - {name: tmp, emptyDir: {}}
+      automountServiceAccountToken: false
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -196,6 +199,7 @@ spec:
       shareProcessNamespace: true
       volumes:
         - {name: tmp, emptyDir: {}}
+      automountServiceAccountToken: false
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001

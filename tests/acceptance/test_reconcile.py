@@ -192,6 +192,22 @@ def test_unavailable_system_is_reported_and_read_when_the_run_is_resumed(pipelin
     pipeline.run("reconcile", "--out", "no/such/folder").assert_stderr("PB-078")
 
 
+def test_only_the_user_can_read_the_output_and_the_scratch_file(pipeline: Pipeline) -> None:
+    pipeline.order(1)
+    pipeline.relay()
+    folder = pipeline.inline.folder
+    (folder / "log.db").unlink()  # Without the broker, the scratch file is kept.
+    for old_file in ("found", "found.part"):
+        (folder / old_file).touch(0o644)
+
+    pipeline.run("reconcile", "--out", "found")
+
+    assert {path.name: path.stat().st_mode & 0o777 for path in folder.glob("found*")} == {
+        "found": 0o600,
+        "found.work": 0o600,
+    }
+
+
 def test_ghosts_are_found_in_a_separate_inbox_except_for_consumers_of_other_outboxes(pipeline: Pipeline) -> None:
     (old,) = pipeline.order(1)
     pipeline.relay()

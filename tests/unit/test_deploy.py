@@ -59,6 +59,12 @@ def test_the_grace_period_exceeds_the_shutdown_timeout() -> None:
     assert TEMPLATES["pillarbox-relay"]["spec"]["terminationGracePeriodSeconds"] > RelaySettings().shutdown_timeout
 
 
+def test_no_pod_gets_a_token_for_the_kubernetes_api() -> None:
+    documents = yaml.safe_load_all((FOLDER / "kubernetes.yaml").read_text())
+    pods = [document["spec"]["template"]["spec"] for document in documents if document["kind"] == "Deployment"]
+    assert {pod.get("automountServiceAccountToken") for pod in pods} == {False}
+
+
 @pytest.mark.parametrize("name", TEMPLATES)
 def test_the_command_is_not_pid_1_and_can_write_temporary_files(name: str) -> None:
     pod = TEMPLATES[name]["spec"]

@@ -6,6 +6,7 @@ A ghost message is an event that a broker or a consumer has, but that is not in 
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
@@ -35,6 +36,7 @@ from pillarbox.ops.search.reconcile.scratch import Observation, ScratchStore, op
 
 __all__ = ["Report", "Scope", "reconcile"]
 
+_PRIVATE_MODE: Final = 0o600  # The files contain handlers' errors, which can quote payloads.
 _LOOKUP_BATCH_SIZE: Final = 500
 _GHOST_LOOKUP: Final = "the search for ghosts"
 
@@ -96,7 +98,7 @@ def reconcile(
 
     Args:
         out: The file that receives one line for each discrepancy. The scratch file `<out>.work` is kept until every
-            system has responded.
+            system has responded. Only the current user can read these files.
         resume: Continue from that scratch file.
         examples: The number of examples of each kind to include in the report.
         on_progress: Receives the number of rows read so far.
@@ -115,6 +117,7 @@ def reconcile(
             raise InvalidFileError(f"There is nothing to resume: {scratch_path} does not exist.", fix="Omit --resume.")
 
         outboxes[0].transactions.read(check_schema)
+        scratch_path.touch(_PRIVATE_MODE)  # SQLite gives its journal the same mode.
         with open_scratch_store(scratch_path) as store:
             since, until, row_ids = _determine_period(systems, outboxes, scope, store, resume=resume)
             collector = Collector(
@@ -123,7 +126,7 @@ def reconcile(
             rows_read = Counter[str]()
             expected = collector.collect(row_ids, until.timestamp())
 
-            with partial_path.open("wb") as file:
+            with _create_private_file(partial_path) as file:
                 results = _classify_all(store, expected, systems, rows_read, collector.gaps)
                 discrepancy_counts, benign, first_examples = _write_results(results, file, examples)
             partial_path.replace(output_path)
@@ -165,6 +168,12 @@ def _prepare_output_paths(out: Path | None) -> Iterator[tuple[Path, Path, Path]]
     except OSError as error:
         name = error.filename or out or "The result"
         raise InvalidFileError(f"{name} cannot be written: {error.strerror}.") from error
+
+
+def _create_private_file(path: Path) -> BinaryIO:
+    """Open a new file that only the current user can read. Overwriting an old one would keep its mode."""
+    path.unlink(missing_ok=True)
+    return open(path, "xb", opener=partial(os.open, mode=_PRIVATE_MODE))
 
 
 def _determine_period(
