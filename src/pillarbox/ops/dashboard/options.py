@@ -55,7 +55,8 @@ class DashboardOptions:
         inboxes: The engines or URLs of the consumers' databases. The outbox's own database is always included.
         mask: Strings to look for in the names of payload fields. The dashboard hides the value of each matching field.
             Common names, such as "password" and "email", are always masked.
-        payloads: The users who can see payloads and headers: "nobody", "operators" (the default) or "everybody".
+        payloads: The users who can see payloads and headers, and the errors and SQL statements that can quote them:
+            "nobody", "operators" (the default) or "everybody".
         trace_url: A link to your tracing tool, with the placeholder `{trace_id}`. Defaults to no link.
 
     Raises:

@@ -1,6 +1,6 @@
 """Make untrusted event data safe to display: escape control characters, mask secrets, and hide payloads.
 
-An exception raised by a handler can quote the payload, so its message and traceback are hidden whenever the payload is.
+The errors of handlers and publishers, and SQL statements, can quote a payload, so they are hidden whenever it is.
 So is any value whose type is not known to be safe (`visible_types.py`).
 """
 
@@ -20,20 +20,22 @@ import msgspec
 from jinja2 import ChainableUndefined
 from pydantic_core import from_json
 
+from pillarbox.core.inbox import heartbeats
 from pillarbox.db.queries.deliveries import ConsumerState, DeliveryState
-from pillarbox.db.queries.events import EventContent
+from pillarbox.db.queries.events import EventContent, FailedAttempt, RepairRecord
 from pillarbox.errors import PillarboxError
 from pillarbox.ops.dashboard.audit import AuditEntry
 from pillarbox.ops.dashboard.options import DashboardOptions, User
 from pillarbox.ops.dashboard.previews import ConsumerReasons, FailurePreview
 from pillarbox.ops.dashboard.visible_types import VISIBLE_TYPES
-from pillarbox.ops.queries import parked_health
+from pillarbox.ops.queries import parked_health, snapshot
 from pillarbox.ops.queries.consumer_health import ParkedFacts
-from pillarbox.ops.queries.failure_groups import ConsumerMatches, FailureGroup, FailureSummary
+from pillarbox.ops.queries.failure_groups import FailureGroup, FailureSummary
 from pillarbox.ops.queries.holds import HeldKey
 from pillarbox.ops.queries.inbox import EffectRow
 from pillarbox.ops.queries.snapshot import Finding
 from pillarbox.ops.repair.effects import EffectDetails
+from pillarbox.ops.search.reconcile.discrepancies import Discrepancy, DiscrepancyKind
 from pillarbox.ops.search.trace import Trace
 from pillarbox.ops.search.trace.collect import ConsumerRecord
 from pillarbox.ops.status.causes import CAUSES, ConsumerCause
@@ -52,6 +54,7 @@ SENSITIVE_NAMES: Final = (
 PLAIN_TYPES: Final = (str, int, float, type(None), datetime, timedelta, array, PillarboxError)
 """Values that are shown as they are, unless the object that contains them hides them."""
 
+_HIDDEN: Final = "(message hidden)"
 _MAX_TEXT_LENGTH: Final = 4_000
 _MAX_VALUE_LENGTH: Final = 200
 _ALLOWED_WHITESPACE: Final = "\n\u00a0\u3000"
@@ -137,15 +140,17 @@ def _normalize(name: str) -> str:
     return "".join(filter(str.isalnum, unicodedata.normalize("NFKC", name).casefold()))
 
 
+def may_see_payloads(user: User | None, options: DashboardOptions) -> bool:
+    if user is None:
+        return False
+    if options.payloads == "operators":
+        return user.is_operator
+    return options.payloads == "everybody"
+
+
 def redact_for(user: User | None, options: DashboardOptions, context: dict[str, Any]) -> dict[str, Any]:
     """Hide the payloads unless `options.payloads` lets this user see them. This is called for every template."""
-    if user is None:
-        allowed = False
-    elif options.payloads == "operators":
-        allowed = user.is_operator
-    else:
-        allowed = options.payloads == "everybody"
-
+    allowed = may_see_payloads(user, options)
     if not allowed:
         context = _redact(context)
     return {**context, "payloads_visible": allowed}
@@ -171,7 +176,7 @@ def _redact(value: Any) -> Any:
     if type(value) is Trace:  # Its summary and timeline quote the errors, so rebuild them from the redacted data.
         return Trace.from_facts(_redact(value.facts))
     if type(value) in VISIBLE_TYPES:
-        return _hide_private_fields(_redact_fields(value))
+        return _hide_private_fields(_hide_relay_errors(_redact_fields(value)))
 
     log.warning("the dashboard hides a value of the unknown type %s", type(value))
     return _Hidden()
@@ -200,9 +205,6 @@ def _hide_private_fields(value: Any) -> Any:
             return value._replace(headers=None)
         case FailureGroup(consumer=str()):
             return replace(value, error=_hide_message(value.error))
-        case ConsumerMatches():  # Otherwise a user could guess a hidden message by searching for parts of it.
-            visible = [row for row in value.failures if (value.criteria.error or "") in row.error]
-            return ConsumerMatches(value.criteria, visible, value.complete or len(visible) < len(value.failures))
         case FailureSummary(consumer=str()):
             return value._replace(error=_hide_message(value.error))
         case HeldKey(consumer=str()):
@@ -224,29 +226,56 @@ def _hide_private_fields(value: Any) -> Any:
             return value._replace(error=_hide_optional_message(value.error), answer=None, refusal=None)
         case ParkedFacts():
             return replace(value, errors={state: _hide_message(error) for state, error in value.errors.items()})
-        case Finding() if _quotes_errors(value):
-            return replace(value, evidence=[_hide_message(line) for line in value.evidence])
+        case heartbeats.Report() if value.problem != heartbeats.CONNECTING:
+            return msgspec.structs.replace(value, problem=_hide_text(value.problem))
+        case snapshot.BlockingSession():
+            return value._replace(statement=_hide_text(value.statement))
+        case Discrepancy() if value.kind is not DiscrepancyKind.GHOST:
+            return replace(value, evidence=_HIDDEN)
+        case Finding() if CAUSES[value.cause].may_quote_data:
+            hide = _hide_message if isinstance(CAUSES[value.cause], ConsumerCause) else _hide_text
+            return replace(value, evidence=[hide(line) for line in value.evidence])
         case AuditEntry(outcome="handler_failed"):
             return replace(value, detail=_hide_message(value.detail))
 
     return value
 
 
-def _quotes_errors(finding: Finding) -> bool:
-    cause = CAUSES[finding.cause]
-    return isinstance(cause, ConsumerCause) and cause.quotes_errors
+def _hide_relay_errors(value: Any) -> Any:
+    """Hide the errors of publishers and archives. A client or a task's middleware can quote the message that it sends.
+
+    Unlike a handler's error, such a text does not always begin with the class of an exception, so none of it is kept.
+    """
+    match value:
+        case FailureGroup(consumer=None):
+            return replace(value, error=_hide_text(value.error))
+        case FailureSummary(consumer=None) | FailedAttempt() | RepairRecord() | DeliveryState():
+            return value._replace(error=_hide_text(value.error))
+        case snapshot.FailureGroup() | snapshot.RetentionFacts():
+            return value._replace(error=_hide_text(value.error))
+        case HeldKey(consumer=None) | snapshot.HoldFacts() | snapshot.RelayFacts():
+            return value._replace(reason=_hide_text(value.reason))
+        case AuditEntry(outcome="failed_again"):
+            return replace(value, detail=_hide_text(value.detail))
+
+    return value
+
+
+def _hide_text(text: str | None) -> Any:
+    """Hide a whole text, unless it is empty or None."""
+    return text and _HIDDEN
 
 
 def _hide_message(error: str) -> str:
     """Keep only the exception's class and Pillarbox's error code."""
     match = _ERROR_PREFIX.match(error)
     if match is None:
-        return "(message hidden)"
+        return _HIDDEN
 
     prefix = match[0]
     if prefix == error:
         return error
-    return f"{prefix} (message hidden)"
+    return f"{prefix} {_HIDDEN}"
 
 
 def _hide_optional_message(error: str | None) -> str | None:

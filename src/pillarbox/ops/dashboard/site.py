@@ -29,7 +29,7 @@ from pillarbox.ops.dashboard.http import (
     redirect,
 )
 from pillarbox.ops.dashboard.options import DashboardOptions, User
-from pillarbox.ops.dashboard.redaction import redact_for
+from pillarbox.ops.dashboard.redaction import may_see_payloads, redact_for
 from pillarbox.ops.dashboard.rendering import render as render_template
 from pillarbox.ops.dashboard.rendering import static_files
 from pillarbox.ops.dashboard.screens import SCREENS
@@ -117,6 +117,10 @@ class Site:
             raise HttpError(404, NOT_FOUND)
 
         if name == "events":
+            # A user could otherwise guess a hidden error by searching for parts of it.
+            if query["error"] and not may_see_payloads(user, self._options):
+                raise HttpError(403, gettext("Only a user who may see payloads can search the errors."))
+
             event_id = self._as_event_id(query["q"])
             if event_id:
                 return redirect(link("event", id=event_id))

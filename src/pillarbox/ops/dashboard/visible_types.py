@@ -1,6 +1,6 @@
 """The types that the dashboard shows to a user who may not see payloads. `redaction.py` hides any other type.
 
-Before you list a type, check whether a field can contain a payload, a header, or the text of a handler's error.
+Before you list a type, check whether a field can contain a payload, a header, an SQL statement or an error's text.
 """
 
 from __future__ import annotations
@@ -29,27 +29,28 @@ from pillarbox.ops.status.outboxes import OutboxHealth
 
 _WITH_PRIVATE_FIELDS: Final = (
     *(events.EventContent, deliveries.DeliveryState, deliveries.ConsumerState, HeldKey, collect.ConsumerRecord),
-    *(failure_groups.FailureGroup, failure_groups.FailureSummary, failure_groups.ConsumerMatches),
+    *(failure_groups.FailureGroup, failure_groups.FailureSummary, events.FailedAttempt, events.RepairRecord),
     *(previews.FailurePreview, previews.ConsumerReasons, parked_health.ParkedRow, parked_health.ActionRow),
     *(inbox.EffectRow, effects.EffectDetails, consumer_health.ParkedFacts, snapshot.Finding, audit.AuditEntry),
+    *(snapshot.RelayFacts, snapshot.HoldFacts, snapshot.FailureGroup, snapshot.RetentionFacts),
+    *(snapshot.BlockingSession, heartbeats.Report, Discrepancy),
 )
 """Each of these has a case in `redaction.py` that hides its private fields."""
 
 _WITHOUT_PRIVATE_FIELDS: Final = (
-    # The outbox and the relays. A relay's errors come from the broker, and not from a handler.
-    *(Status, OutboxHealth, OutdatedTables, snapshot.Facts, snapshot.Backlog, snapshot.RelayFacts),
-    *(snapshot.PartitionFacts, snapshot.HoldFacts, snapshot.FailureGroup, snapshot.RetentionFacts),
-    *(snapshot.BlockingSession, backlog.DestinationBacklog, backlog.MinuteStats, states.StateCounts),
+    # The outbox and the relays
+    *(Status, OutboxHealth, OutdatedTables, snapshot.Facts, snapshot.Backlog, snapshot.PartitionFacts),
+    *(backlog.DestinationBacklog, backlog.MinuteStats, states.StateCounts),
     *(audit_log.Response, incidents.Incident, orphans.Orphans, outbox_state.ScheduledRun),
     # The consumers
     *(consumer_health.ConsumerFacts, consumer_health.ParkedGroup, consumers.InboxFacts, Subscription, QueueTraits),
-    *(heartbeats.Heartbeat, heartbeats.Report, heartbeats.Minute, heartbeats.RunningHandler),
+    *(heartbeats.Heartbeat, heartbeats.Minute, heartbeats.RunningHandler),
     *(gaps.OpenGaps, snapshot.MissedEvents, pauses.Pause, PausedConsumer),
     *(effects.Effect, effects.Resolution, snapshot.EffectsInDoubt),
     # Searches and repairs
-    *(events.EventRow, events.EventFilter, events.FailedAttempt, events.RepairRecord, states.EventState, Destination),
+    *(events.EventRow, events.EventFilter, states.EventState, Destination, failure_groups.ConsumerMatches),
     *(SearchResult, Position, outbox_search.CombinedSearch, collect.TraceFacts, collect.OutboxRecord, systems.Gap),
-    *(reconcile.Report, Discrepancy, failure_groups.FailureGroups, ConsumerSnapshot, RelayFailureSnapshot),
+    *(reconcile.Report, failure_groups.FailureGroups, ConsumerSnapshot, RelayFailureSnapshot),
     # The screens
     *(cache.QueryResult, holds.HeldPage, pipeline.Stage),
     *(overview.ConsumerRow, overview.DestinationRow, overview.Graph, overview.History),

@@ -121,9 +121,8 @@ def _add_consumer_holds(
 
 
 class ConsumerMatches(NamedTuple):
-    """The consumers' failures that match `criteria`. If `complete` is False, there are older ones."""
+    """The consumers' failures that match a search. If `complete` is False, there are older ones."""
 
-    criteria: EventFilter
     failures: list[FailureSummary]
     complete: bool = True
 
@@ -133,10 +132,10 @@ def search_consumers(
 ) -> ConsumerMatches:
     """Return the newest matching failures of one or all consumers. The database does not need to have an inbox."""
     if not has_table(connection, inbox_parked.name):
-        return ConsumerMatches(criteria, [])
+        return ConsumerMatches([])
 
     rows = consumer_failures.search(connection, criteria, limit + 1, consumer)
-    return ConsumerMatches(criteria, list(map(from_parked_row, rows[:limit])), complete=len(rows) <= limit)
+    return ConsumerMatches(list(map(from_parked_row, rows[:limit])), complete=len(rows) <= limit)
 
 
 def read_relay_details(connection: Connection, event_id: str) -> FailureDetails | None:

@@ -1,7 +1,7 @@
 """The causes of findings, and how `status`, the doctor and the dashboard treat each of them.
 
 A new cause needs a rule in `diagnose/`, an entry in `CAUSES`, and a runbook with its name in `ops/runbooks/`.
-No property has a default, so the type checker reports one that is missing.
+Only `may_quote_data` has a default, which is the safe value. The type checker reports any other missing property.
 """
 
 from __future__ import annotations
@@ -39,11 +39,18 @@ Repair = Literal[
 
 @dataclass(frozen=True, slots=True)
 class Cause:
-    """A kind of problem."""
+    """A kind of problem.
+
+    Attributes:
+        may_quote_data: The evidence can contain payloads or business data, so the dashboard hides it wherever it hides
+            payloads. That is true of SQL statements, and of the errors of handlers, publishers and writes. A finding's
+            title, advice and commands are always shown, so they must not contain such text.
+    """
 
     stage: Stage
     impact: Impact
     repair: Repair
+    may_quote_data: bool = field(default=True, kw_only=True)
 
     @property
     def explains_backlog(self) -> bool:
@@ -72,78 +79,66 @@ class ConsumerCause(Cause):
     """A kind of problem whose findings have a consumer as their subject.
 
     Attributes:
-        quotes_errors: The evidence consists of handlers' errors, which can contain payloads.
         hidden_by_pause: The problem is expected while the consumer is paused, so it is not reported then.
     """
 
-    quotes_errors: bool = field(kw_only=True)
     hidden_by_pause: bool = field(kw_only=True)
 
 
 CAUSES: Final[dict[str, Cause]] = {
     # The database
-    "database-unavailable": Cause("outbox", "none", "runbook"),
+    "database-unavailable": Cause("outbox", "none", "runbook", may_quote_data=False),
     "access-denied": Cause("outbox", "stops-relays-or-subject", "runbook"),
-    "tables-outdated": Cause("outbox", "none", "runbook"),
-    "partial-view": Cause("outbox", "none", "runbook"),
+    "tables-outdated": Cause("outbox", "none", "runbook", may_quote_data=False),
+    "partial-view": Cause("outbox", "none", "runbook", may_quote_data=False),
     "lock": Cause("outbox", "stops-relays", "runbook"),
-    "database-rewound": Cause("outbox", "none", "reconcile-and-close"),
+    "database-rewound": Cause("outbox", "none", "reconcile-and-close", may_quote_data=False),
     "table-growth": Cause("outbox", "none", "runbook"),
     # The relays and Debezium
-    "crash-loop": Cause("relays", "stops-relays", "runbook"),
+    "crash-loop": Cause("relays", "stops-relays", "runbook", may_quote_data=False),
     "relay-stalled": Cause("relays", "stops-relays", "runbook"),
-    "no-relay": Cause("relays", "stops-relays", "runbook"),
-    "backlog": Cause("relays", "delays-publishing", "runbook"),
-    "wrong-broker": Cause("relays", "stops-relays-or-subject", "runbook"),
-    "debezium-skipped": Cause("outbox", "stops-receipts", "runbook"),
-    "debezium-unconfirmed": Cause("relays", "stops-receipts", "runbook"),
+    "no-relay": Cause("relays", "stops-relays", "runbook", may_quote_data=False),
+    "backlog": Cause("relays", "delays-publishing", "runbook", may_quote_data=False),
+    "wrong-broker": Cause("relays", "stops-relays-or-subject", "runbook", may_quote_data=False),
+    "debezium-skipped": Cause("outbox", "stops-receipts", "runbook", may_quote_data=False),
+    "debezium-unconfirmed": Cause("relays", "stops-receipts", "runbook", may_quote_data=False),
     # The broker
     "broker-unavailable": Cause("broker", "stops-relays-or-subject", "runbook"),
-    "broker-changed": Cause("broker", "none", "close"),
-    "no-broker": Cause("broker", "stops-destination", "runbook"),
+    "broker-changed": Cause("broker", "none", "close", may_quote_data=False),
+    "no-broker": Cause("broker", "stops-destination", "runbook", may_quote_data=False),
     "destination-missing": Cause("broker", "stops-destination", "runbook"),
     "too-few-replicas": Cause("broker", "stops-destination", "runbook"),
     "destination-rejects": Cause("broker", "stops-destination", "runbook"),
-    "destination-unconsumed": Cause("broker", "delays-fetching", "runbook"),
-    "queue-discards": ConsumerCause("broker", "none", "runbook", quotes_errors=False, hidden_by_pause=False),
-    "queue-unordered": ConsumerCause("broker", "none", "runbook", quotes_errors=False, hidden_by_pause=False),
+    "destination-unconsumed": Cause("broker", "delays-fetching", "runbook", may_quote_data=False),
+    "queue-discards": ConsumerCause("broker", "none", "runbook", hidden_by_pause=False, may_quote_data=False),
+    "queue-unordered": ConsumerCause("broker", "none", "runbook", hidden_by_pause=False, may_quote_data=False),
     # Events that were not published
-    "orphans": Cause("outbox", "none", "requeue"),
+    "orphans": Cause("outbox", "none", "requeue", may_quote_data=False),
     "dead-letters": Cause("outbox", "none", "replay"),
     "held-keys": Cause("outbox", "delays-publishing", "replay-to-release"),
     "retries": Cause("outbox", "delays-publishing", "replay"),
     # The consumers
-    "consumer-down": ConsumerCause(
-        "consumers", "delays-fetching", "runbook", quotes_errors=False, hidden_by_pause=False
-    ),
+    "consumer-down": ConsumerCause("consumers", "delays-fetching", "runbook", hidden_by_pause=False),
     "consumer-shared": ConsumerCause(
-        "consumers", "delays-handling", "runbook", quotes_errors=False, hidden_by_pause=False
+        "consumers", "delays-handling", "runbook", hidden_by_pause=False, may_quote_data=False
     ),
-    "consumer-behind": ConsumerCause(
-        "consumers", "delays-fetching", "runbook", quotes_errors=False, hidden_by_pause=True
-    ),
+    "consumer-behind": ConsumerCause("consumers", "delays-fetching", "runbook", hidden_by_pause=True),
     "consumer-missed-events": ConsumerCause(
-        "consumers", "delays-handling", "close", quotes_errors=False, hidden_by_pause=False
+        "consumers", "delays-handling", "close", hidden_by_pause=False, may_quote_data=False
     ),
     "consumer-paused": ConsumerCause(
-        "consumers", "delays-fetching", "resume", quotes_errors=False, hidden_by_pause=False
+        "consumers", "delays-fetching", "resume", hidden_by_pause=False, may_quote_data=False
     ),
     # The handlers
-    "handler-stuck": ConsumerCause(
-        "handlers", "delays-fetching", "runbook", quotes_errors=False, hidden_by_pause=False
-    ),
-    "consumer-failing": ConsumerCause(
-        "handlers", "delays-handling", "replay", quotes_errors=True, hidden_by_pause=True
-    ),
-    "consumer-held-keys": ConsumerCause(
-        "handlers", "delays-handling", "replay-to-release", quotes_errors=True, hidden_by_pause=False
-    ),
+    "handler-stuck": ConsumerCause("handlers", "delays-fetching", "runbook", hidden_by_pause=False),
+    "consumer-failing": ConsumerCause("handlers", "delays-handling", "replay", hidden_by_pause=True),
+    "consumer-held-keys": ConsumerCause("handlers", "delays-handling", "replay-to-release", hidden_by_pause=False),
     "consumer-parked-limit": ConsumerCause(
-        "handlers", "delays-handling", "replay", quotes_errors=False, hidden_by_pause=False
+        "handlers", "delays-handling", "replay", hidden_by_pause=False, may_quote_data=False
     ),
-    "consumer-retries": ConsumerCause("handlers", "none", "replay", quotes_errors=True, hidden_by_pause=True),
-    "consumer-dead-letters": ConsumerCause("handlers", "none", "replay", quotes_errors=True, hidden_by_pause=False),
-    "consumer-drops-events": ConsumerCause("handlers", "none", "runbook", quotes_errors=False, hidden_by_pause=False),
-    "effects-in-doubt": ConsumerCause("handlers", "none", "resolve", quotes_errors=False, hidden_by_pause=False),
+    "consumer-retries": ConsumerCause("handlers", "none", "replay", hidden_by_pause=True),
+    "consumer-dead-letters": ConsumerCause("handlers", "none", "replay", hidden_by_pause=False),
+    "consumer-drops-events": ConsumerCause("handlers", "none", "runbook", hidden_by_pause=False, may_quote_data=False),
+    "effects-in-doubt": ConsumerCause("handlers", "none", "resolve", hidden_by_pause=False, may_quote_data=False),
 }
 """Each cause by its name, which is also the name of its runbook and a label of the metrics."""

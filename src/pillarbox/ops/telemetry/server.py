@@ -104,7 +104,8 @@ def monitoring_routes(monitor: RelayMonitor, consumers: Sequence[ConsumerCollect
 def _list_findings(monitor: RelayMonitor) -> list[dict[str, Any]]:
     """List the outbox's problems (findings) as last read from the database, without waiting for a new query.
 
-    They do not affect readiness, because a dead letter must not block a rolling update.
+    They do not affect readiness, because a dead letter must not block a rolling update. Their texts are left out,
+    because anyone who reaches the port can read them, and they can name an ordering key.
     """
     # "moved_seconds_ago" is the time since the relay's last loop iteration. It is None before the first one.
     if any(relay.health.details.get("moved_seconds_ago") is None for relay in monitor.snapshots()):
@@ -113,7 +114,7 @@ def _list_findings(monitor: RelayMonitor) -> list[dict[str, Any]]:
     findings = []
     for outbox, reading in monitor.backlogs(wait=False).items():
         for finding in reading.findings:
-            fields = {name: getattr(finding, name) for name in ("cause", "severity", "title", "since")}
+            fields = {name: getattr(finding, name) for name in ("cause", "severity", "subject", "since")}
             findings.append({"outbox": outbox, **fields})
     return findings
 

@@ -203,8 +203,7 @@ def test_the_overview_has_one_card_for_each_incident(dashboard: DashboardHarness
 def test_a_search_does_not_reveal_a_hidden_error_message(dashboard: DashboardHarness) -> None:
     dashboard.shop.park(parked_event("e-1", "a", "KeyError: teapot"))
     dashboard.open("events?error=teapot").assert_text("e-1")
-    assert "teapot" not in dashboard.open("events?error=KeyError", "viewer").assert_text("e-1").text
-    dashboard.open("events?error=teapot", "viewer").assert_text("None found")
+    assert dashboard.open("events?error=teapot", "viewer").status == 403
 
 
 def test_the_confirmation_warns_of_events_that_inboxes_may_have_pruned(dashboard: DashboardHarness) -> None:

@@ -6,10 +6,14 @@ import socket
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack
+from datetime import UTC, datetime
 
 import pytest
 
+from pillarbox.db.queries.backlog import DestinationBacklog
 from pillarbox.errors import ConfigError, ListenError
+from pillarbox.ops.queries.snapshot import Backlog, Facts, HoldFacts
+from pillarbox.ops.status.diagnose.events import check_held_keys
 from pillarbox.ops.telemetry import server
 from pillarbox.ops.telemetry.backlog import BacklogReading
 from pillarbox.ops.telemetry.metrics import RelaySnapshot
@@ -24,12 +28,13 @@ ANY_PORT = ListenAddress("127.0.0.1", 0)
 class FakeRelays:
     def __init__(self, health: Health) -> None:
         self.health = health
+        self.readings: dict[str, BacklogReading] = {}
 
     def snapshots(self) -> list[RelaySnapshot]:
         return [RelaySnapshot("default", "r1", {"sent": 3}, self.health)]
 
     def backlogs(self, *, wait: bool = True) -> dict[str, BacklogReading]:
-        return {}
+        return self.readings
 
 
 @pytest.fixture
@@ -62,6 +67,21 @@ def test_health_and_readiness_are_reported_separately(relays: FakeRelays, addres
     assert json.loads(body)["relays"][0]["problems"] == ["the broker is unreachable"]
     relays.health = Health(False, False)
     assert get(address, "/health")[0] == 503
+
+
+def test_no_endpoint_names_an_ordering_key(relays: FakeRelays, address: ListenAddress) -> None:
+    now = datetime.now(UTC)
+    backlog = Backlog({"HELD": 1}, {}, None, 1, 0, destinations=[DestinationBacklog("orders", 1, 1.0, 1)])
+    hold = HoldFacts("dead", "orders", keys=1, since=now, reason="too large", key="ann@example.org")
+    findings = list(check_held_keys(Facts(now, backlog=backlog, holds=[hold])))
+    assert "ann@example.org" in findings[0].title
+    relays.health = Health(True, True, details={"moved_seconds_ago": 0.1})
+    relays.readings = {"default": BacklogReading(backlog, 0.0, 0.0, 0, findings=findings)}
+
+    (finding,) = json.loads(get(address, "/ready")[1])["findings"]
+
+    assert (finding["cause"], finding["subject"]) == ("held-keys", "orders")
+    assert not [path for path in ("/health", "/ready", "/metrics") if b"ann@example.org" in get(address, path)[1]]
 
 
 def test_metrics_are_prometheus_text(address: ListenAddress) -> None:

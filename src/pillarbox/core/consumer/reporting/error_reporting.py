@@ -107,12 +107,18 @@ class InternalErrors:
 
     def record(self, error: BaseException) -> float:
         """Log an error, and return the seconds to wait before the next try."""
+        summary = f"internal error: {type(error).__name__}"  # The message can name a key, and `/ready` needs no login.
         with self._lock:
             # Assign both together, because `problem` reads them without the lock.
-            self._latest, self._latest_at = f"internal error: {format_reason(error)}", time.monotonic()
+            self._latest, self._latest_at = summary, time.monotonic()
             if self._limiter.allow(type(error).__name__, self._latest_at) is not None:
-                template = "consumer %s: %s; it will try again. If the traceback ends in Pillarbox, please report it"
-                _log.error(template, self._consumer, self._latest, exc_info=error)
+                _log.error(
+                    "consumer %s: internal error: %s; it will try again."
+                    " If the traceback ends in Pillarbox, please report it",
+                    self._consumer,
+                    format_reason(error),
+                    exc_info=error,
+                )
         return INTERNAL_ERROR_RETRY_SECONDS
 
 
@@ -171,8 +177,11 @@ def is_outage(error: BaseException, dialect: Dialect) -> bool:
 
 
 def describe_database_error(error: BaseException) -> str:
-    """Format an error without the statement and the parameters that SQLAlchemy appends.
+    """Format an error without the statement, its parameters and the row that SQLAlchemy and PostgreSQL append.
 
-    The parameters may come from the payload. The heartbeat and ``/ready`` are visible to people who may not see it.
+    These can contain the payload and the ordering key, and anyone who reaches the health port can read the result.
     """
-    return format_reason(error).partition(" [SQL: ")[0]
+    text = format_reason(error)
+    for marker in (" [SQL: ", " DETAIL: ", " CONTEXT: "):
+        text = text.partition(marker)[0]
+    return text
