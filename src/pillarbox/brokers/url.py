@@ -13,6 +13,7 @@ from urllib.parse import parse_qsl, unquote
 
 from pillarbox.errors import InvalidUrlError
 from pillarbox.support.text.logs import get_logger
+from pillarbox.support.text.masking import has_misplaced_at
 
 _log = get_logger("pillarbox.brokers")
 
@@ -61,7 +62,7 @@ def parse_broker_url(url: str, *, example: str, default_port: int) -> BrokerUrl:
     assert parts is not None  # every part is optional, so any text matches
 
     netloc, path, query, fragment = parts.group("netloc", "path", "query", "fragment")
-    if fragment or "@" in path or "@" in (query or "").partition("=")[0]:
+    if fragment or "@" in path or has_misplaced_at(url):
         # Any part of such a URL may contain a piece of the password, so the message includes none of it.
         raise InvalidUrlError(
             f"The {scheme}: URL has a '#', or an '@' after its hosts.",
@@ -101,7 +102,9 @@ def format_addresses(hosts: Iterable[tuple[str, int]]) -> tuple[str, ...]:
 
 def refuse_unknown_options(parts: BrokerUrl, known: Collection[str]) -> None:
     """Raise InvalidUrlError if the URL has an option that is not in ``known``."""
-    if unknown := sorted(set(parts.options) - set(known)):
+    # Name only the first one. After an option such as "password", the others may be parts of its value.
+    unknown = [name for name in parts.options if name not in known]
+    if unknown:
         raise InvalidUrlError(
             f"{parts.redacted} has an unknown option {unknown[0]!r}.", fix=f"Valid options are: {', '.join(known)}."
         )

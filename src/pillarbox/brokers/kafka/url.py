@@ -6,7 +6,7 @@ order is kept. The *isolated* producer sends each message in a record batch of i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
@@ -29,6 +29,7 @@ from pillarbox.brokers.url import (
 from pillarbox.errors import InvalidUrlError
 from pillarbox.events.cloudevents import is_valid_source
 from pillarbox.support.text.logs import get_logger
+from pillarbox.support.text.masking import list_options_after_password
 
 _log = get_logger("pillarbox.brokers.kafka")
 
@@ -51,6 +52,7 @@ class KafkaUrl(NamedTuple):
     redacted: str  # the URL without credentials and options, for errors and logs
     cloudevents: str | None = None  # the CloudEvents source attribute, or None to send plain headers
     password: Reloading[str | None] | None = None  # set only if the password comes from a file
+    secret_names: Sequence[str] = ()  # the option names that may be parts of a password with an unencoded "&"
 
     def __repr__(self) -> str:
         return f"<KafkaUrl {self.redacted}>"
@@ -161,7 +163,8 @@ def parse_kafka_url(url: str, *, timeout: float, config: Mapping[str, Any] = _NO
         settings["oauth_cb"] = partial(_request_token, get_token)
 
     password_file = password if PASSWORD_FILE in parts.options else None
-    return KafkaUrl(settings, parts.redacted, cloudevents=source, password=password_file)
+    secret_names = list_options_after_password(parts.options)
+    return KafkaUrl(settings, parts.redacted, cloudevents=source, password=password_file, secret_names=secret_names)
 
 
 def _request_token(get_token: Callable[[str], object], oauth_config: str) -> object:

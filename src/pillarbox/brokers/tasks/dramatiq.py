@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from inspect import signature
-from typing import Any
+from typing import Any, Final
 
 import dramatiq
 from dramatiq.brokers.stub import StubBroker
@@ -14,10 +14,13 @@ from dramatiq.middleware import MiddlewareError
 from pillarbox.brokers.publishing import BrokerIdentity, Confirmed, Outcome, Rejected
 from pillarbox.brokers.tasks.errors import FULL_QUEUE, cause_of_reply, check_writable, is_read_only, refuses_all_writes
 from pillarbox.brokers.tasks.publisher import Send, TaskApplication
+from pillarbox.brokers.tasks.urls import ENCODING_ADVICE
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import application_name, split_task_destination
 from pillarbox.events.message import Message
 from pillarbox.support import test_mode
+
+_OPTIONS_THAT_TAKE_AT: Final = ("username", "password", "client_name", "path", "ssl_", "lib_")
 
 
 class DramatiqApplication(TaskApplication):
@@ -36,7 +39,10 @@ class DramatiqApplication(TaskApplication):
         self.identity = self._identify_broker()
         self.is_tested = self._is_redis or self._is_rabbitmq
 
-        if isinstance(broker, StubBroker) and not test_mode.is_enabled():
+        if self._is_redis and _has_password_in_options(broker.client.connection_pool.connection_kwargs):
+            self.identity = BrokerIdentity("an unknown broker")
+            self.problem = f"the URL of {self.name} is malformed. {ENCODING_ADVICE} Then restart the relay."
+        elif isinstance(broker, StubBroker) and not test_mode.is_enabled():
             self.problem = (
                 f"{self.name} is a StubBroker, which would keep its messages in the relay's process."
                 " Configure your workers' broker, and restart the relay."
@@ -132,6 +138,9 @@ class DramatiqApplication(TaskApplication):
         if self._is_rabbitmq:
             parameters = self._broker.parameters
             servers = parameters if isinstance(parameters, list) else [parameters]
+            if any("@" in server.virtual_host for server in servers):
+                return BrokerIdentity("amqp")  # After an unencoded "/", the address may consist of password parts.
+
             addresses = tuple(f"{server.host}:{server.port}".lower() for server in servers)
             return BrokerIdentity("amqp", addresses, f"virtual host {servers[0].virtual_host}")
 
@@ -144,6 +153,14 @@ class DramatiqApplication(TaskApplication):
         address = getattr(pool, "service_name", None) or options.get("path") or address  # Sentinel, or a Unix socket
         namespace = f"database {options.get('db', 0)}, namespace {self._broker.namespace}"
         return BrokerIdentity("redis", (address,), namespace)
+
+
+def _has_password_in_options(options: dict[str, Any]) -> bool:
+    """Return whether redis-py has taken the rest of a password with a "?", and the real host, for an option."""
+    return any(
+        isinstance(value, str) and "@" in name + value and not name.startswith(_OPTIONS_THAT_TAKE_AT)
+        for name, value in options.items()
+    )
 
 
 def _notices_missing_queue() -> bool:

@@ -70,9 +70,9 @@ def copy_engine_with_timeouts(engine: Engine) -> Engine:
     dialect = engine.dialect
     connect: Callable[..., Any] = dialect.connect
     if dialect.driver in _MYSQL_DRIVERS:
-        connect = partial(MysqlConnector(dialect).connect, connect)
+        connect = partial(MysqlConnector(engine).connect, connect)
     else:
-        connect = partial(connect_with_known_options, connect)
+        connect = partial(connect_with_known_options, engine.url, connect)
 
     customize_connecting(copy, timeout_arguments(dialect.driver), connect)
     return copy

@@ -44,7 +44,7 @@ def support_poolers(engine: Engine, connect: Callable[..., Any] | None = None) -
         engine: A PostgreSQL engine.
         connect: Opens a connection. Defaults to the driver's ``connect``.
     """
-    open_connection = partial(connect_with_known_options, connect or engine.dialect.loaded_dbapi.connect)
+    open_connection = partial(connect_with_known_options, engine.url, connect or engine.dialect.loaded_dbapi.connect)
     options_rejected = False
 
     @event.listens_for(engine, "do_connect")

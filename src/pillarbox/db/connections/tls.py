@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from sqlalchemy import Connection, Dialect, Engine, event
+from sqlalchemy import Connection, Engine, event
 
 from pillarbox.db.connections.credentials import resolve_credentials
 from pillarbox.db.drivers.private_sqlalchemy import get_pool_entry, wrap_connect
@@ -75,7 +75,7 @@ def enforce_tls(engine: Engine) -> None:
     the remaining ``do_connect`` listeners once one has opened the connection, so add such a listener after this call.
     """
     if engine.dialect.name != "postgresql":
-        wrap_connect(engine, MysqlConnector(engine.dialect).connect)
+        wrap_connect(engine, MysqlConnector(engine).connect)
     elif engine.driver == "asyncpg":
         event.listen(engine, "do_connect", _adapt_asyncpg_options)
     else:
@@ -85,8 +85,10 @@ def enforce_tls(engine: Engine) -> None:
 class MysqlConnector:
     """Opens the connections of one MySQL engine with the arguments that make its TLS options take effect."""
 
-    def __init__(self, dialect: Dialect) -> None:
+    def __init__(self, engine: Engine) -> None:
+        dialect = engine.dialect
         self._dialect = dialect
+        self._url = engine.url
         self._error = dialect.loaded_dbapi.OperationalError
         self._server_lacks_tls = False
         self._cached_context: tuple[object, ssl.SSLContext] | None = None
@@ -98,7 +100,7 @@ class MysqlConnector:
         driver = self._dialect.driver
         tls = read_mysql_tls(parameters, driver)
         parameters = {name: value for name, value in parameters.items() if not _is_tls_option(name)}
-        connect = partial(connect_with_known_options, connect, *arguments, **parameters)
+        connect = partial(connect_with_known_options, self._url, connect, *arguments, **parameters)
 
         if driver == "mysqldb":
             return connect(**_mysqlclient_arguments(tls, self._dialect.loaded_dbapi.version_info[0]))

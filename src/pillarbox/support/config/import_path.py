@@ -6,6 +6,7 @@ import importlib
 import re
 import sys
 from contextlib import nullcontext
+from traceback import walk_tb
 from types import ModuleType
 from typing import Final
 
@@ -13,6 +14,8 @@ from pillarbox.errors import ObjectImportError, PillarboxError
 from pillarbox.support.text.logs import allow_logging_setup
 
 _IMPORT_PATH: Final = re.compile(r"[^\W\d][\w.]*:[^\W\d][\w.]*")
+
+_URL_PARSERS: Final = ("urllib.parse", "sqlalchemy.engine.url", "kombu.utils.url", "pika.connection")
 
 
 def is_import_path(text: str) -> bool:
@@ -57,8 +60,28 @@ def import_module(name: str) -> ModuleType:
     except PillarboxError:
         raise
     except Exception as error:  # The user's module can raise any exception.
+        if _is_from_url_parser(error):  # Its message can quote a part of the password, without the rest of the URL.
+            raise ObjectImportError(
+                f"{name} cannot be imported, because it uses a malformed URL{_describe_importing_line(error)}.",
+                fix="Check the URL's port and options, and percent-encode special characters in its password.",
+            ) from None
+
         location = _describe_location(error)
         raise ObjectImportError(f"{name} cannot be imported: {type(error).__name__}: {error}{location}.") from error
+
+
+def _is_from_url_parser(error: Exception) -> bool:
+    modules = (frame.f_globals.get("__name__") for frame, _ in walk_tb(error.__traceback__))
+    return isinstance(error, ValueError) and any(module in _URL_PARSERS for module in modules)
+
+
+def _describe_importing_line(error: Exception) -> str:
+    """Return the file and line of the top-level statement that was running, or an empty string."""
+    location = ""
+    for frame, line in walk_tb(error.__traceback__):
+        if frame.f_code.co_name == "<module>":
+            location = f" (at {frame.f_code.co_filename}:{line})"
+    return location
 
 
 def _describe_location(error: Exception) -> str:

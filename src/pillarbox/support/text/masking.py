@@ -7,6 +7,7 @@ here runs in linear time, because the input may come from an untrusted event.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from typing import Final
 
 MASK: Final = "***"
@@ -53,6 +54,12 @@ _OPTION_NAME: Final = re.compile(r"[A-Za-z][\w.-]{0,60}")
 _OPTION_VALUE: Final = re.compile(r"[\w./:,%~…-]*")
 _SEARCH_PATH: Final = re.compile(r"-csearch_path%3D[\w,]*")
 _OBJECT_NAME: Final = re.compile(r"[^\W\d][\w.]*:[^\W\d][\w.]*")  # module:attribute, given in place of a URL
+_AUTHORITY: Final = re.compile(r"[^/?#]*")
+_OPTION_THAT_TAKES_AT: Final = re.compile(
+    r"(?:sasl\.|ssl|client[._]|group\.)[\w.]*|\w+_(?:file|name)|pass(?:word|wd|file)|key|options|init_command"
+    r"|management|endpoint"
+)
+_SECRET_OPTION: Final = re.compile(r"(?:password|passwd|secret|token)\Z", re.IGNORECASE)
 
 _POSSIBLE_SECRET: Final = re.compile(
     r"(?P<url>[A-Za-z][A-Za-z0-9+_-]{0,40}+://\S*+)"
@@ -107,6 +114,46 @@ def describe_option(url: str, name: str) -> str:
     _, _, shown_query = mask_whole_url(url).partition("?")
     is_shown = any(option.startswith(f"{name}=") for option in shown_query.split("&"))
     return f"the option {name!r}" if is_shown else "an option"
+
+
+def list_options_after_password(names: Iterable[str]) -> list[str]:
+    """Return the option names that follow a password option. Each may be the rest of a password that contains "&".
+
+    >>> list_options_after_password(["acks", "sasl.password", "x7"])
+    ['x7']
+    """
+    remaining = iter(names)
+    for name in remaining:
+        if _SECRET_OPTION.search(name):
+            break
+    return list(remaining)
+
+
+def has_misplaced_at(url: str) -> bool:
+    """Return whether an "@" follows the URL's hosts, except in the value of a well-known option.
+
+    A password with an unencoded "/", "?" or "#" causes that. A parser takes its parts for the host, the port, the path
+    and the options, so no error may quote any part of such a URL.
+
+    >>> has_misplaced_at("amqp://app:12?x=y@mq"), has_misplaced_at("kafka://app:a@b@kafka?sasl.username=me@corp")
+    (True, False)
+    """
+    before, separator, rest = url.partition("://")
+    if not separator:
+        rest = before
+
+    after_hosts = _AUTHORITY.sub("", rest, count=1)
+    path, _, query = after_hosts.partition("?")
+    is_file = bool(separator) and rest.startswith("/")
+    if "@" in path and not is_file:
+        return True
+
+    for option in query.split("&"):
+        name, _, _ = option.partition("=")
+        if "@" in option and name not in _SAFE_OPTIONS and not _OPTION_THAT_TAKES_AT.fullmatch(name):
+            return True
+
+    return False
 
 
 def _mask_after_scheme(rest: str, scheme: str) -> str:
