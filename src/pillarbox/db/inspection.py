@@ -31,6 +31,7 @@ from pillarbox.errors import (
     TablesMissingError,
     UnorderedIdsError,
 )
+from pillarbox.support.text.wording import shell_quote
 
 # The system catalog
 
@@ -271,7 +272,7 @@ def _format_install_advice(part: str, naming: Naming) -> str:
     if part == "inbox":
         options = "--part inbox "
     elif naming.prefix:
-        options = f"--table-prefix {naming.prefix} "
+        options = f"--table-prefix {shell_quote(naming.prefix)} "
 
     return (
         "In Django, run `manage.py migrate`. With Alembic, call tables(target_metadata) in env.py, and autogenerate a"

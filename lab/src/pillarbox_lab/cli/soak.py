@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shlex
 import signal
 import sys
 from collections.abc import Callable, Iterator
@@ -20,6 +19,7 @@ from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import option
 from pillarbox.cli.output import console
 from pillarbox.support.text.masking import mask_text, mask_whole_url
+from pillarbox.support.text.wording import shell_quote
 from pillarbox_lab.cli.options import KafkaAddressMap, LabDatabase
 from pillarbox_lab.signals import TERMINATION_SIGNALS
 
@@ -111,7 +111,7 @@ def soak(
     screen = console(stderr=context.json)
     # Mask URLs before quoting them, because a password can contain a space.
     arguments = [_mask_argument(argument) for argument in sys.argv[1:]]
-    command_line = shlex.join(["pillarbox", *arguments])
+    command_line = shell_quote("pillarbox", *arguments)
     if out is not None:
         create_folder(out)
 

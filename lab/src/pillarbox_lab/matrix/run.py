@@ -6,7 +6,6 @@ A *cell* tests one strategy (a way to send or consume events) in one window (a s
 
 from __future__ import annotations
 
-import shlex
 import signal
 import threading
 import time
@@ -18,6 +17,7 @@ from importlib.util import find_spec
 from pillarbox.errors import MissingDependencyError
 from pillarbox.support.text.i18n import gettext
 from pillarbox.support.text.masking import mask_whole_url
+from pillarbox.support.text.wording import shell_quote
 from pillarbox.wiring.databases import dialect_name
 from pillarbox_lab.clients import broker_name, client_module
 from pillarbox_lab.consumers import CONSUMER_STRATEGIES
@@ -161,7 +161,7 @@ def rerun_command(options: LabOptions, key: CellKey | None = None) -> str:
         if url is not None:
             args += [name, mask_whole_url(url)]  # Mask before quoting, because a password can contain a space.
 
-    return shlex.join([*args, "--rounds", str(options.rounds), "--seed", str(options.seed)])
+    return shell_quote(*args, "--rounds", str(options.rounds), "--seed", str(options.seed))
 
 
 def _run_cells(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shlex
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
@@ -16,6 +15,7 @@ from pillarbox.brokers.nats.connection import Connection, connect
 from pillarbox.brokers.nats.errors import CLIENT_ERRORS, MAX_ACK_PENDING_TOO_HIGH, OTHER_DOMAIN_FIX, describe_error
 from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox.errors import AccessDeniedError, BrokerError, BrokerUnavailableError, InvalidConsumerError
+from pillarbox.support.text.wording import shell_quote
 
 T = TypeVar("T")
 
@@ -107,12 +107,10 @@ class JetStreamApi:
 
 def _format_add_command(stream: str, config: ConsumerConfig) -> str:
     """Return the command of NATS's client that creates this consumer, with a placeholder for ``max_ack_pending``."""
-    names = shlex.join([stream, str(config.name)])
-    subject = shlex.quote(str(config.filter_subject))
     start = "new" if config.deliver_policy == DeliverPolicy.NEW else "all"
     return (
-        f"nats consumer add {names} --pull --filter {subject} --deliver {start} --ack explicit"
-        f" --wait {config.ack_wait:g}s --max-pending LIMIT --defaults"
+        f"nats consumer add {shell_quote(stream, config.name)} --pull --filter {shell_quote(config.filter_subject)}"
+        f" --deliver {shell_quote(start)} --ack explicit --wait {config.ack_wait:g}s --max-pending LIMIT --defaults"
     )
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Iterator
-from shlex import join
 from typing import Final
 
 from pillarbox.brokers.rabbitmq.declaring import matches_everything
@@ -12,6 +11,7 @@ from pillarbox.brokers.rabbitmq.inspection import ManagementApi
 from pillarbox.brokers.rabbitmq.subscriptions import count_queues
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.errors import PillarboxError
+from pillarbox.support.text.wording import shell_quote
 
 _TIMEOUT_SECONDS: Final = 10.0
 
@@ -52,7 +52,7 @@ def find_abandoned_queues(
         warnings.append(f"If you delete an exchange's last queue, its events wait in the outbox: {error.message}")
 
     virtual_host = parsed.nodes.virtual_host
-    commands = [join(["rabbitmqctl", "delete_queue", "-p", virtual_host, queue]) for queue in sorted(queues)]
+    commands = [shell_quote("rabbitmqctl", "delete_queue", "-p", virtual_host, queue) for queue in sorted(queues)]
     return commands, warnings
 
 

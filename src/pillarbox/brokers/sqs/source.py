@@ -31,6 +31,7 @@ from pillarbox.support.config import retry
 from pillarbox.support.process.background_work import create_thread
 from pillarbox.support.process.periodic import ThreadErrors
 from pillarbox.support.text.logs import get_logger
+from pillarbox.support.text.wording import shell_quote
 
 _log = get_logger("pillarbox.brokers.sqs")
 
@@ -171,7 +172,7 @@ class SqsSource:
                 " one queue would each get only some of the events.",
                 fix="Give each consumer its own queue, and subscribe the queues to an SNS topic. To rename a consumer"
                 " or hand its queue over, stop all processes of the previous consumer, and run `aws sqs tag-queue"
-                f" --queue-url {owner_queue.url} --tags {CONSUMER_TAG}={self._consumer}`.",
+                f" --queue-url {shell_quote(owner_queue.url)} --tags {CONSUMER_TAG}={shell_quote(self._consumer)}`.",
             )
 
         if problem := self._queues[source].redrive_problem:

@@ -13,7 +13,7 @@ from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import By, DryRun, Inboxes, Reason, Yes, option
 from pillarbox.cli.outboxes import apply_plans, confirm_once, map_outboxes, run_on_outboxes, without_errors
 from pillarbox.errors import PillarboxError
-from pillarbox.support.text.wording import counted
+from pillarbox.support.text.wording import counted, shell_quote
 
 if TYPE_CHECKING:
     from pillarbox.ops.repair.erase import AggregateEvents
@@ -197,7 +197,9 @@ def discard_unfinished(
         elif confirmed == name:  # Unlike --yes, this stops a script that is run with production's settings.
             work = unfinished.discard_unfinished(transactions, by=by, reason=reason)
         else:
-            raise typer.BadParameter(f"the database is {name}; unless it is in production, pass --confirm {name}")
+            raise typer.BadParameter(
+                f"the database is {name}; unless it is in production, pass --confirm {shell_quote(name)}"
+            )
 
     verb = "Would discard" if dry_run else "Discarded"
     message = (

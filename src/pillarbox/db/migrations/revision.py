@@ -11,6 +11,7 @@ from pillarbox.db.inspection import check_row_security, has_table
 from pillarbox.db.migrations.scripts import REVISION_TABLES, Part, latest_revision
 from pillarbox.db.naming import Naming, naming_of
 from pillarbox.errors import SchemaMismatchError
+from pillarbox.support.text.wording import shell_quote
 
 
 class OutdatedTables(NamedTuple):
@@ -53,9 +54,9 @@ def find_outdated_tables(connection: Connection, part: Part, database: str | Non
 
     database = database or mask_database_url(connection.engine.url)
     description = f"The {part} in {database} has revision {revision}, but this release needs revision {needed}."
-    command = f"pillarbox init --part {part}"
+    command = f"pillarbox init --part {shell_quote(part)}"
     if naming.prefix and part == "outbox":
-        command += f" --table-prefix {naming.prefix}"
+        command += f" --table-prefix {shell_quote(naming.prefix)}"
     return OutdatedTables(database=database, description=description, command=command)
 
 

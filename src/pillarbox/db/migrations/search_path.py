@@ -12,6 +12,7 @@ from pillarbox.db.inspection import find_schemas_outside_search_path
 from pillarbox.db.migrations.scripts import REVISION_TABLES, Part
 from pillarbox.db.naming import naming_of
 from pillarbox.errors import ConfigError
+from pillarbox.support.text.wording import shell_quote
 
 
 def choose_schema(connection: Connection, part: Part, requested: str = "") -> str:
@@ -64,7 +65,8 @@ def _check_not_installed_elsewhere(connection: Connection, part: Part) -> None:
         raise ConfigError(
             f"The {part} already exists in the schema {schemas[0]}, which is not in this connection's search_path.",
             fix=f"To migrate it, add {schemas[0]} to the end of the search_path, or run `pillarbox init --schema "
-            f"{schemas[0]}`. To create another {part}, run `pillarbox init --schema public`. In Python, pass schema=.",
+            f"{shell_quote(schemas[0])}`. To create another {part}, run `pillarbox init --schema public`."
+            " In Python, pass schema=.",
         )
 
 

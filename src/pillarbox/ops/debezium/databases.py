@@ -12,6 +12,7 @@ from sqlalchemy import URL, Connection
 from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.db.connections.tls import Tls
 from pillarbox.errors import ConfigError
+from pillarbox.support.text.wording import shell_quote
 
 Offset = Mapping[str, Any]
 """A connector's position in the database's transaction log, in the form in which Kafka Connect stores it."""
@@ -151,7 +152,7 @@ def to_offset(file: str, offset: int) -> int:
 def require_overrides(untranslatable: Collection[str], settings: Collection[str], overrides: Mapping[str, str]) -> None:
     """If some TLS options are ``untranslatable``, require the user's ``overrides`` to contain all ``settings``."""
     if untranslatable and not all(setting in overrides for setting in settings):
-        set_options = " ".join(f"--set {name}=…" for name in settings)
+        set_options = " ".join(f"--set {shell_quote(name)}=…" for name in settings)
         raise ConfigError(
             f"These TLS options cannot be translated for Debezium: {', '.join(sorted(untranslatable))}.",
             fix=f"Configure the connector's TLS yourself: {set_options}, and --set"

@@ -39,6 +39,7 @@ from pillarbox.ops.status.monitor import Monitor, Status
 from pillarbox.ops.status.readers import name_inbox_part
 from pillarbox.support.config import Config
 from pillarbox.support.config.models import DEFAULT_OUTBOX
+from pillarbox.support.text.wording import shell_quote
 from pillarbox.wiring.brokers import resolve_broker
 from pillarbox.wiring.inboxes import identify_inboxes
 
@@ -259,7 +260,7 @@ class CheckedDatabase:
     def grant_statement(self, privilege: str) -> str:
         """Return the statement that grants a privilege to the doctor's database user."""
         if self.dialect == "sqlite":
-            return f"chmod u+rw {self.url.database}"
+            return f"chmod u+rw {shell_quote(self.url.database)}"
         return f"GRANT {privilege} TO {self.query(server.account_name)};"
 
     def setting_statement(self, name: str, value: object) -> str:

@@ -20,6 +20,7 @@ from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import ID
 from pillarbox.ops.doctor.context import REQUEST_TIMEOUT, CannotCheckError
+from pillarbox.support.text.wording import shell_quote
 
 _RECORDS_PER_TOPIC: Final = 1_000
 _GROUP_ID: Final = "pillarbox-doctor"  # The client requires a group ID even though it does not join the group.
@@ -50,7 +51,7 @@ class TopicSample:
 def acl_command(operation: str, topic: str) -> str:
     """Return the shell command that grants a user permission for an operation, such as "Read", on a topic."""
     command = "kafka-acls.sh --bootstrap-server BROKER --add --allow-principal User:NAME"
-    return f"{command} --operation {operation} --topic {topic}"
+    return f"{command} --operation {shell_quote(operation)} --topic {shell_quote(topic)}"
 
 
 def describe_topics(broker: ResolvedBroker, destinations: Sequence[Destination]) -> dict[str, TopicDescription | None]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
@@ -13,6 +12,7 @@ from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import InvalidFileError, PillarboxError
 from pillarbox.support.text.i18n import gettext
 from pillarbox.support.text.masking import MASK
+from pillarbox.support.text.wording import shell_quote
 
 BROKER: Final = gettext("broker")
 
@@ -103,7 +103,7 @@ def format_consumer_options(consumer: str, inbox: str | None) -> str:
     if inbox is not None:
         url = "URL" if MASK in inbox else inbox
         options += ["--inbox", url]
-    return shlex.join(options)
+    return shell_quote(*options)
 
 
 def build_unreadable_broker_gap(broker: BrokerAccess | None) -> Gap:

@@ -29,6 +29,7 @@ from pillarbox.support.config.url_options import find_untrusted_option
 from pillarbox.support.process.run_relay import RUN_RELAY_VARIABLE
 from pillarbox.support.text.logs import get_logger
 from pillarbox.support.text.masking import describe_option, mask_text
+from pillarbox.support.text.wording import shell_quote
 
 _FILE_NAME: Final = "pillarbox.toml"
 _FILE_VARIABLE: Final = "PILLARBOX_CONFIG"
@@ -351,7 +352,7 @@ def _check_owner(path: Path) -> None:
     if is_world_writable or (is_group_writable and not _is_private_group(file_status.st_gid)):
         raise UntrustedConfigFileError(
             f"{path.absolute()} can be written by other users (mode {stat.S_IMODE(file_status.st_mode):o}).",
-            fix=f"Check its contents, then run `chmod go-w {path}`, or pass --config {path}.",
+            fix=f"Check its contents, then run `chmod go-w {shell_quote(path)}`, or pass --config {shell_quote(path)}.",
         )
 
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 
 from pillarbox.errors import IncompatibleDependencyError, MissingDependencyError
+from pillarbox.support.text.wording import shell_quote
 
 
 @contextmanager
@@ -43,5 +44,6 @@ def explain_missing_module(module: str, needed_by: str, requirement: str) -> Ite
         if error.name is None or error.name.partition(".")[0] != module:
             raise
         raise MissingDependencyError(
-            f"{needed_by} needs the module {error.name!r}, which is not installed.", fix=f"pip install '{requirement}'"
+            f"{needed_by} needs the module {error.name!r}, which is not installed.",
+            fix=f"pip install {shell_quote(requirement)}",
         ) from error

@@ -18,6 +18,8 @@ OPTIONS: Final[ContextVar[tuple[tuple[str, str], ...]]] = ContextVar("options", 
 _COMMAND: Final = re.compile(
     r"(?:^|(?<=`)|(?<=: ))pillarbox ((?:(?:config|debezium|effects|failures) )?[a-z][a-z-]*)([^`\n]*)"
 )
+_NEEDS_ESCAPES: Final = frozenset("`'")
+_UNSAFE_BYTE: Final = re.compile(rb"[^\w./:-]")
 _OUTBOX_OPTIONS: Final = ("--database", "--outbox", "--table-prefix")
 # The options that a command repeats, if they are not `--config` and the outbox's.
 _ACCEPTED_OPTIONS: Final = {
@@ -49,6 +51,28 @@ def selecting_outbox(name: str) -> Iterator[None]:
         OPTIONS.reset(token)
 
 
+def shell_quote(*words: object) -> str:
+    r"""Quote each word for a shell, and join them. Every value in a command that a user may paste goes through this.
+
+    >>> print(shell_quote("pillarbox", "retire", "orders$(reboot)"))
+    pillarbox retire 'orders$(reboot)'
+    >>> print(shell_quote("one\n`two`"))
+    $'one\x0a\x60two\x60'
+    """
+    return " ".join(_quote_word(str(word)) for word in words)
+
+
+def _quote_word(word: str) -> str:
+    if word.isprintable() and _NEEDS_ESCAPES.isdisjoint(word):
+        return shlex.quote(word)  # noqa: TID251
+
+    # Inside plain quotes, these characters would not survive being shown: a line break starts a new line of advice,
+    # a backtick ends the command in a sentence, and masking a secret can remove one quote of a pair.
+    data = word.encode(errors="backslashreplace")
+    escaped = _UNSAFE_BYTE.sub(lambda match: rb"\x%02x" % ord(match[0]), data)
+    return f"$'{escaped.decode()}'"
+
+
 def adapt_commands(text: str) -> str:
     """Add `PROGRAM` and `OPTIONS` to the commands in a hint, so that they work when pasted.
 
@@ -69,7 +93,7 @@ def _adapt_command(name: str, rest: str) -> str:
     options = ""
     for option, value in OPTIONS.get():
         if option in accepted and option not in rest:
-            options += f" {option} {shlex.quote(value)}"
+            options += f" {option} {shell_quote(value)}"
 
     return f"{PROGRAM.get()} {name}{options}{rest}"
 

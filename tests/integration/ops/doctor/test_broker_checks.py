@@ -1,5 +1,6 @@
 """Doctor checks for topics and queues that can lose events, and for messages that bypassed the outbox."""
 
+import subprocess
 from pathlib import Path
 
 import pika
@@ -128,6 +129,19 @@ def test_database_topic_that_never_had_a_consumer_is_reported(doctor: DoctorHarn
     doctor.order(1)
     relay_for(doctor.url, "database").run(until_empty=True)
     doctor.assert_verdict("database-broker", "warn", "orders has never had a consumer")
+
+
+def test_a_pasted_fix_does_not_run_a_command_in_a_destinations_name(doctor: DoctorHarness, tmp_path: Path) -> None:
+    doctor.settings["broker"] = "database"
+    doctor.order(1, to="orders$(mkdir${IFS}ran)")
+    relay_for(doctor.url, "database").run(until_empty=True)
+    (evidence,) = doctor.assert_verdict("database-broker", "warn", "has never had a consumer").evidence
+
+    script = f'pillarbox() {{ echo "$2"; }}; {evidence.fix}'
+    output = subprocess.check_output(["bash", "-c", script], cwd=tmp_path, text=True)
+
+    assert not (tmp_path / "ran").exists()
+    assert output == "orders$(mkdir${IFS}ran)\n"
 
 
 @pytest.mark.long

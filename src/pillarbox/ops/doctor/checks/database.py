@@ -19,7 +19,7 @@ from pillarbox.ops.doctor.context import CannotCheckError, CheckContext, Checked
 from pillarbox.ops.doctor.report import Evidence
 from pillarbox.ops.doctor.sql import server, tables
 from pillarbox.support.text.i18n import gettext
-from pillarbox.support.text.wording import age, counted
+from pillarbox.support.text.wording import age, counted, shell_quote
 
 _MAX_CONNECTION_USAGE: Final = 0.8
 _MAX_CLOCK_SKEW: Final = 1.0  # seconds
@@ -303,7 +303,7 @@ def _check_table_privileges(
         yield failed(f"{label} lacks privileges on {counted(len(grants), 'table')}", "\n".join(grants))
 
     if actual.broad_access:
-        fix = f"pillarbox doctor --role {roles[0]}=NEW_USER  # prints the GRANT statements for a new user"
+        fix = f"pillarbox doctor --role {shell_quote(roles[0])}=NEW_USER  # prints the GRANT statements for a new user"
         yield warned(f"{label} {actual.broad_access}", fix)
     elif revokes:
         yield warned(

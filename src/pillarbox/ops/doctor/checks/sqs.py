@@ -10,7 +10,7 @@ from pillarbox.ops.doctor.checks import check, failed, passed, unknown, warned
 from pillarbox.ops.doctor.context import REQUEST_TIMEOUT, CheckContext, NotApplicableError
 from pillarbox.ops.doctor.report import Evidence
 from pillarbox.support.text.i18n import gettext
-from pillarbox.support.text.wording import age, counted
+from pillarbox.support.text.wording import age, counted, shell_quote
 
 if TYPE_CHECKING:
     from pillarbox.brokers.sqs.queues import Queue
@@ -50,10 +50,10 @@ def sqs_queues(context: CheckContext) -> Iterator[Evidence]:
 def _create_command(scheme: str, name: str) -> str:
     """Return the shell command that creates an SNS topic or an SQS queue."""
     if scheme == "sns":
-        command = f"aws sns create-topic --name {name}"
+        command = f"aws sns create-topic --name {shell_quote(name)}"
         fifo_attribute = "FifoTopic"
     else:
-        command = f"aws sqs create-queue --queue-name {name}"
+        command = f"aws sqs create-queue --queue-name {shell_quote(name)}"
         fifo_attribute = "FifoQueue"
 
     if name.endswith(".fifo"):
@@ -62,7 +62,7 @@ def _create_command(scheme: str, name: str) -> str:
 
 
 def _check_settings(queue: Queue, inbox_retention: float) -> Iterator[Evidence]:
-    change = f"aws sqs set-queue-attributes --queue-url {queue.url} --attributes"
+    change = f"aws sqs set-queue-attributes --queue-url {shell_quote(queue.url)} --attributes"
     if queue.is_fifo:
         yield passed(f"{queue.name} is a FIFO queue")
     else:

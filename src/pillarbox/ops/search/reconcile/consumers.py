@@ -17,6 +17,7 @@ from pillarbox.core.inbox.heartbeats import Heartbeat, Report
 from pillarbox.events.destination import is_task
 from pillarbox.ops.queries.consumer_health import is_running
 from pillarbox.ops.search.reconcile.scratch import Route
+from pillarbox.support.text.wording import shell_quote
 
 _MAX_NAMES: Final = 10
 
@@ -69,11 +70,11 @@ class ConsumerScope:
             handles = self._handles(route)
             receives = self.receives(route)
             if handles and receives is None:
-                advice = f"if it should receive them, pass --consumer {self.name}=DESTINATION"
+                advice = f"if it should receive them, pass {self._format_option('DESTINATION')}"
             elif handles is None and receives and self.records.event_types:
                 advice = "it is not running, and had no handler for them; start it, so that it reports its handlers"
             elif handles is None and receives is not False and not self.records.event_types:
-                advice = f"it does not report its handlers; if it needs them, pass --consumer {self.name}=DESTINATION"
+                advice = f"it does not report its handlers; if it needs them, pass {self._format_option('DESTINATION')}"
             else:
                 continue
 
@@ -84,9 +85,9 @@ class ConsumerScope:
     def describe_no_events(self) -> str:
         """Say how to check a consumer that is not expected to have any of the period's events."""
         if any(map(is_task, self.named_topics)):
-            return f"a queue can have tasks without @once, so name each task: --consumer {self.name}=TASK"
+            return f"a queue can have tasks without @once, so name each task: {self._format_option('TASK')}"
         if not self.named_topics:
-            return f"it has handled none of these events; if it should have, pass --consumer {self.name}=DESTINATION"
+            return f"it has handled none of these events; if it should have, pass {self._format_option('DESTINATION')}"
 
         return (
             f"the checked outboxes published nothing for it to {join_names(self.named_topics)} in this period;"
@@ -147,6 +148,9 @@ class ConsumerScope:
     def _latest_reports(self) -> list[Report]:
         newest_first = sorted(self.records.heartbeats, key=lambda beat: beat.age)
         return self._running_reports or [beat.report for beat in newest_first[:1]]
+
+    def _format_option(self, placeholder: str) -> str:
+        return f"--consumer {shell_quote(self.name)}={placeholder}"
 
 
 def join_names(names: Collection[str]) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import shlex
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Final
@@ -13,6 +12,7 @@ from pillarbox.ops.queries.consumer_health import GRACE_SECONDS
 from pillarbox.ops.queries.snapshot import Facts, Finding, Severity
 from pillarbox.ops.status.diagnose.consumers import CRITICAL_SECONDS
 from pillarbox.support.text.i18n import gettext
+from pillarbox.support.text.wording import shell_quote
 
 _ESSENTIAL_PARTS: Final = ("relays", "partitions", "backlog", "holds", "dead letters", "destinations")
 """Without one of these parts of the outbox, a status can miss a stopped relay, a stopped consumer or a failure."""
@@ -51,7 +51,7 @@ def check_revisions(facts: Facts) -> Iterator[Finding]:
         command = tables.command
         if tables.database != facts.database:
             url = facts.urls.get(tables.database, tables.database)  # A broker's database is named by its URL.
-            command += f" --database {shlex.quote(url)}"
+            command += f" --database {shell_quote(url)}"
         commands.append(command)
 
     yield Finding(

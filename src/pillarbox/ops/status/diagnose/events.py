@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from difflib import SequenceMatcher
-from shlex import join
 from typing import Final
 
 from pillarbox.events.destination import is_task
 from pillarbox.ops.queries.snapshot import LATE_SECONDS, Facts, Finding
 from pillarbox.ops.status.causes import CAUSES
 from pillarbox.support.text.i18n import gettext, ngettext
+from pillarbox.support.text.wording import shell_quote
 
 MAX_FINDINGS_PER_CAUSE: Final = 5
 
@@ -35,7 +35,7 @@ def check_destinations(facts: Facts) -> Iterator[Finding]:
         advice = gettext(
             "{fix} Publishing then resumes, usually within 15 s. Waiting does not count as an attempt.", fix=fix
         )
-        commands = [join(["pillarbox", "failures", "list", "--destination", name])]
+        commands = [shell_quote("pillarbox", "failures", "list", "--destination", name)]
 
         # Kafka answers "not authorized" for a topic that does not exist, unless the user may use that name.
         may_be_misspelled = cause not in ("too-few-replicas", "unroutable", "broker-unavailable", "no-broker")
@@ -47,7 +47,7 @@ def check_destinations(facts: Facts) -> Iterator[Finding]:
                 intended=intended,
                 fix=fix,
             )
-            commands.insert(0, join(["pillarbox", "redirect", name, intended, "--reason", "TEXT"]))
+            commands.insert(0, shell_quote("pillarbox", "redirect", name, intended, "--reason", "TEXT"))
         elif cause == "destination-missing":
             advice = gettext(
                 "If the name is misspelled, correct the application, and move the waiting events with"
@@ -163,9 +163,9 @@ def check_dead_letters(facts: Facts) -> Iterator[Finding]:
                 destination=group.destination,
             )
             advice = gettext("Inspect one of them, fix the cause, then replay them.")
-            selection = join(["--destination", group.destination, "--type", group.event_type])
+            selection = shell_quote("--destination", group.destination, "--type", group.event_type)
             commands = [
-                join(["pillarbox", "failures", "show", group.event_id]),
+                shell_quote("pillarbox", "failures", "show", group.event_id),
                 f"pillarbox failures replay {selection} --reason TEXT",
             ]
 
@@ -202,14 +202,14 @@ def check_held_keys(facts: Facts) -> Iterator[Finding]:
     holds = [hold for hold in facts.holds if hold.mode == "dead" and hold.destination in waiting_counts]
     for hold in holds[:MAX_FINDINGS_PER_CAUSE]:
         if hold.keys == 1 and hold.key:
-            selection = join(["--destination", hold.destination, "--key", hold.key])
+            selection = shell_quote("--destination", hold.destination, "--key", hold.key)
             title = gettext(
                 "Events for {destination!r} are held behind a dead letter of key {key!r}",
                 destination=hold.destination,
                 key=hold.key,
             )
         else:
-            selection = join(["--destination", hold.destination])
+            selection = shell_quote("--destination", hold.destination)
             title = ngettext(
                 "Events for {destination!r} are held behind dead letters of {n:,} key",
                 "Events for {destination!r} are held behind dead letters of {n:,} keys",
@@ -249,7 +249,7 @@ def check_retries(facts: Facts) -> Iterator[Finding]:
             advice=gettext(
                 "Each event will be published or become a dead letter. Later events with the same key are held."
             ),
-            commands=[join(["pillarbox", "trace", group.event_id or ""])],
+            commands=[shell_quote("pillarbox", "trace", group.event_id or "")],
             evidence=[group.error],
             since=group.since,
             events=group.events,
@@ -304,7 +304,7 @@ def check_effects(facts: Facts) -> Iterator[Finding]:
                 "Check with the external service whether each call took effect,"
                 " and record the result with `pillarbox effects resolve`."
             ),
-            commands=[join(["pillarbox", "effects", "list", "--consumer", consumer, *selection])],
+            commands=[shell_quote("pillarbox", "effects", "list", "--consumer", consumer, *selection)],
             since=since,
             events=count if is_exact else None,
             subject=consumer,

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from shlex import join
 from typing import Final
 
 from pillarbox.brokers.database.connection import SCHEME as DATABASE_SCHEME
 from pillarbox.ops.queries.snapshot import Facts, Finding
 from pillarbox.ops.status.readers import name_inbox_part
 from pillarbox.support.text.i18n import gettext
-from pillarbox.support.text.wording import age
+from pillarbox.support.text.wording import age, shell_quote
 
 PRUNING_GRACE_SECONDS: Final = 2 * 86_400.0
 """A published event may outlive its retention period by this long, so that a daily `pillarbox prune` is enough."""
@@ -72,4 +71,4 @@ def _format_prune_command(name: str, database: str, facts: Facts) -> str:
     if not is_broker_configured:
         words += ["--broker", "URL"]
 
-    return join(words)
+    return shell_quote(*words)

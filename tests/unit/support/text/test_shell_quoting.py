@@ -1,0 +1,64 @@
+"""A command that Pillarbox suggests can be pasted, whatever names it contains."""
+
+import ast
+import re
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from pillarbox.support.text.masking import mask_text, printable
+from pillarbox.support.text.wording import adapt_commands, shell_quote
+from tests.support.paths import ROOT
+
+NAMES = (
+    *("orders", "", "two words", "订单", "*", "~", "#", "a\\", "a!b", "a\tb", "a\nmkdir ran\nb"),
+    *("$(mkdir ran)", "`mkdir ran`", "a;mkdir ran", "'$(mkdir ran)'", '"$(mkdir ran)"', "password='$(mkdir ran)"),
+)
+
+PROGRAMS = r"pillarbox (?!consumer|ended|$)|manage\.py |kafka-[a-z-]+\.sh |rabbitmq[\w-]+ |aws |nats |pip |chmod |curl "
+IN_COMMAND = re.compile(rf"(?:^|`|: )(?:{PROGRAMS})[^`]*$|(?:^| )--[a-z-]+[ =]$")
+"""Matches the text before a value that is in a command, or that follows an option."""
+
+SAFE_VALUE = re.compile(
+    r"shell_quote\(.*\)|_?[A-Z_]+"
+    r"|selection|options"  # Several words that are already quoted.
+    r"|config\.ack_wait|fifo_attribute|finding\.advice"  # Numbers, times and Pillarbox's own words.
+    r"|minutes|count_rewound_minutes\(facts\)|ceil\(.*\)|next_offset|search\.next|last_failed_at|.*\.recorded_at"
+)
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_shown_command_passes_a_name_to_the_program_unchanged(name: str, tmp_path: Path) -> None:
+    hint = adapt_commands(printable(mask_text(f"Run `pillarbox retire {shell_quote(name, 'next')}`.")))
+    command = hint.split("`")[1]
+
+    script = f"pillarbox() {{ printf '%s\\0' \"$@\"; }}; {command}"
+    output = subprocess.check_output(["bash", "-c", script], cwd=tmp_path, encoding="utf-8")
+
+    assert output.split("\0") == ["retire", name, "next", ""]
+    assert not list(tmp_path.iterdir())
+
+
+def find_unquoted_values(source: str) -> Iterator[str]:
+    for node in ast.walk(ast.parse(source)):
+        text = ""
+        for part in node.values if isinstance(node, ast.JoinedStr) else ():
+            if isinstance(part, ast.Constant):
+                text += str(part.value)
+            elif isinstance(part, ast.FormattedValue):
+                value = ast.unparse(part.value)
+                if IN_COMMAND.search(text) and not SAFE_VALUE.fullmatch(value):
+                    yield f"{text}{{{value}}}"
+                text += "VALUE"
+
+
+def test_each_value_in_a_suggested_command_is_quoted() -> None:
+    assert list(find_unquoted_values('f"Run `pillarbox retire {name}` for {name}."')) == [
+        "Run `pillarbox retire {name}"
+    ]
+
+    paths = (ROOT / "src").rglob("*.py")
+    unquoted = [(path.name, text) for path in paths for text in find_unquoted_values(path.read_text(encoding="utf-8"))]
+    assert unquoted == []
