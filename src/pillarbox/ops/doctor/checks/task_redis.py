@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from pillarbox.brokers.tasks.discovery import load_applications
 from pillarbox.brokers.tasks.publisher import TaskApplication
 from pillarbox.core.relay.sql.broker_registry import read_task_brokers
-from pillarbox.errors import BrokerUnavailableError, ObjectImportError
+from pillarbox.errors import BrokerError, BrokerUnavailableError, ObjectImportError
 from pillarbox.ops.doctor.checks import failed, passed, unknown, warned
 from pillarbox.ops.doctor.checks.tasks import find_applications_in_use
 from pillarbox.ops.doctor.context import REQUEST_TIMEOUT, CannotCheckError, CheckContext
@@ -44,7 +44,7 @@ def check_task_redis(context: CheckContext, application: TaskApplication) -> Ite
     context.failures.raise_if_unavailable_or_timed_out(application)
     try:
         settings = _read_settings(application)
-    except BrokerUnavailableError as error:
+    except BrokerError as error:
         yield context.failures.record(error).evidence
         return
 
