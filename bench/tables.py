@@ -58,7 +58,7 @@ def format_contenders(figures: Mapping[str, Figure], names: Sequence[str], *, is
         # "Pillarbox, sync" and "Pillarbox, async" are the same library.
         rivals = [shown[other] for other in shown if other.partition(",")[0] != name.partition(",")[0]]
         text = format(figure, ",.0f" if is_rate else ",.1f")
-        is_best = all(figure.is_better_than(rival, highest_wins=is_rate) for rival in rivals)
+        is_best = bool(rivals) and all(figure.is_better_than(rival, highest_wins=is_rate) for rival in rivals)
         cells[name] = f"**{text}**" if is_best else text
 
     return list(cells.values())

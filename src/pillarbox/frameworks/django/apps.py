@@ -16,7 +16,7 @@ from django.db.backends.signals import connection_created
 from django.db.migrations.loader import MigrationLoader
 from django.db.models.signals import post_migrate
 
-from pillarbox.frameworks.django.guards import install_mysql_guard
+from pillarbox.frameworks.django.guards import install_mysql_guard, record_process
 from pillarbox.frameworks.django.relays import start_on_request
 
 
@@ -30,6 +30,7 @@ class PillarboxConfig(AppConfig):
         checks.register(_check_databases, "pillarbox", checks.Tags.database)
         checks.register(_check_databases_by_default)
 
+        connection_created.connect(record_process)
         connection_created.connect(install_mysql_guard)
         for connection in connections.all(initialized_only=True):
             install_mysql_guard(connection)

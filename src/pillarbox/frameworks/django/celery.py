@@ -23,7 +23,7 @@ from pillarbox.frameworks.celery.running import run_once
 from pillarbox.frameworks.celery.tasks import check_task_class, make_signature, submit
 from pillarbox.frameworks.django import conf, outbox
 from pillarbox.frameworks.django.celery_results import guard_waits
-from pillarbox.frameworks.django.guards import is_atomic, record_task_id
+from pillarbox.frameworks.django.guards import can_commit_alone, is_atomic, record_task_id
 from pillarbox.frameworks.django.transactions import (
     BrokenAtomicError,
     borrow_connection,
@@ -158,7 +158,11 @@ def _must_send_directly(task: OutboxTask, options: dict[str, Any]) -> bool:
     if find_atomic_aliases():  # The relay would send the call to the application's broker, so it must be that one.
         return connection is not None and connection.as_uri() != task.app.connection_for_write().as_uri()
 
-    return connection is not None or _is_in_event_loop() or is_outside_task_function(task.app)
+    if connection is not None or _is_in_event_loop() or is_outside_task_function(task.app):
+        return True
+
+    # With autocommit off, the program may never commit again, because Celery's own call needs no commit.
+    return not can_commit_alone(connections[_choose_database(task)])
 
 
 def _find_own_connection(options: dict[str, Any]) -> Any:

@@ -6,6 +6,7 @@ must not import SQLAlchemy.
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -72,6 +73,21 @@ def record_task_id(db: Any, task_id: str) -> None:
 def find_uncommitted_task_ids(db: Any) -> set[str]:
     callbacks = [callback for _, callback, _ in db.run_on_commit if isinstance(callback, TransactionTotals)]
     return {task_id for totals in callbacks for task_id in totals.task_ids}
+
+
+def record_process(connection: Any, **_: Any) -> None:
+    """Note which process has opened a connection. Django calls this for each new one."""
+    connection.pillarbox_pid = os.getpid()
+
+
+def can_commit_alone(db: Any) -> bool:
+    """Return whether a new ``atomic`` block on this database would safely commit. This does not connect."""
+    if db.connection is None:
+        return bool(db.settings_dict["AUTOCOMMIT"])
+
+    is_inherited = getattr(db, "pillarbox_pid", os.getpid()) != os.getpid()  # The parent process uses the same socket.
+    is_in_test_case = db.in_atomic_block
+    return (db.autocommit or is_in_test_case) and not is_inherited
 
 
 def install_mysql_guard(connection: Any, **_: Any) -> None:

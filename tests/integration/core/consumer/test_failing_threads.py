@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
+from sqlalchemy.exc import InvalidRequestError
 
 from pillarbox import Consumer, Received
 from pillarbox.core.consumer.handlers.handler_timeout import ThreadInterrupter
@@ -25,7 +26,7 @@ def harness(request: pytest.FixtureRequest, postgres_url: str) -> Iterator[Consu
 @contextmanager
 def failing(owner: object, name: str) -> Iterator[None]:
     def fail(*_: Any, **__: Any) -> None:
-        raise TypeError("injected")
+        raise InvalidRequestError("injected")
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(owner, name, fail)
@@ -33,7 +34,7 @@ def failing(owner: object, name: str) -> Iterator[None]:
 
 
 def wait_until_unready(consumer: Consumer, thread: str) -> None:
-    problem = f"the thread {thread} keeps failing with TypeError; see the log"
+    problem = f"the thread {thread} keeps failing with InvalidRequestError; see the log"
     wait_until(lambda: problem in consumer.health().problems, what=lambda: str(consumer.health()))
     assert not consumer.health().ready
 

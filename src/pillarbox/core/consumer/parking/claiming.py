@@ -20,7 +20,12 @@ from pillarbox.core.consumer.coordination.context import ConsumerContext
 from pillarbox.core.consumer.coordination.work_queue import WorkQueue
 from pillarbox.core.consumer.handlers.parsing import MessageParser
 from pillarbox.core.consumer.parking.poison_detection import count_allowed_suspects, required_uptime
-from pillarbox.core.consumer.reporting.error_reporting import DatabaseOutage, describe_database_error, is_bug
+from pillarbox.core.consumer.reporting.error_reporting import (
+    DatabaseOutage,
+    describe_database_error,
+    is_bug,
+    is_from_server,
+)
 from pillarbox.core.consumer.scheduling.claim_budget import POLL_SECONDS
 from pillarbox.core.consumer.scheduling.jobs import ClaimKind
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
@@ -344,8 +349,8 @@ class LeaseRenewer:
         renew = partial(self._claimant.renew, hashes=list(active))
         try:
             renewed, lost = self._with_connection(partial(InboxConnection.write, work=renew))
-        except Exception as error:  # A custom connection hook may raise anything. The workers report an outage.
-            if is_bug(error):
+        except Exception as error:  # The workers report an outage of the database.
+            if not is_from_server(error):
                 raise
 
             reason = describe_database_error(error)

@@ -14,9 +14,12 @@ from math import inf
 from types import TracebackType
 from typing import Final
 
+from sqlalchemy import exc
+
 from pillarbox.db.dialects import Dialect
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.outages import OutageTracker
+from pillarbox.errors import DatabaseError
 from pillarbox.events.codec import error_text
 from pillarbox.support.config import retry
 from pillarbox.support.text.logs import LogRateLimiter, get_logger
@@ -87,6 +90,17 @@ def is_bug(error: BaseException) -> bool:
     modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
     is_raised_here = bool(modules) and modules[-1].startswith("pillarbox.")
     return isinstance(error, Exception) and (is_raised_here or isinstance(error, _PROGRAMMING_ERRORS))
+
+
+def is_from_server(error: BaseException) -> bool:
+    """Return whether the database, the network or a full pool is known to have caused an error.
+
+    >>> is_from_server(ConnectionRefusedError()), is_from_server(exc.InvalidRequestError())
+    (True, False)
+    """
+    if isinstance(error, DatabaseError | exc.DBAPIError | exc.TimeoutError | OSError):
+        return True
+    return classify_error(error) is not ErrorKind.UNKNOWN and not is_bug(error)
 
 
 class InternalErrors:

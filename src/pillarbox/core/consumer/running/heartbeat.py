@@ -24,7 +24,7 @@ from sqlalchemy import Connection
 
 from pillarbox.core.consumer.coordination.context import WATCH_SECONDS, ConsumerContext
 from pillarbox.core.consumer.coordination.monitoring import LoopState, event_age
-from pillarbox.core.consumer.reporting.error_reporting import is_bug
+from pillarbox.core.consumer.reporting.error_reporting import is_from_server
 from pillarbox.core.consumer.settings import FailurePolicy
 from pillarbox.core.inbox import heartbeats, pauses
 from pillarbox.core.inbox.claims import find_holds_and_pauses
@@ -366,7 +366,7 @@ class _Sender:
         except Exception as error:  # Each consumer now queries for itself, and reports its own outage.
             for runtime in runtimes:
                 runtime.hold_watch.record(must_poll=True)
-            if is_bug(error):
+            if not is_from_server(error):
                 raise
 
             _log.debug("could not look for the consumers' holds and pauses: %s", type(error).__name__)

@@ -12,7 +12,7 @@ from celery.result import ResultSet
 from django.conf import settings
 from django.db import IntegrityError, connection, migrations
 from django.db.migrations.executor import MigrationExecutor
-from django.db.transaction import atomic
+from django.db.transaction import atomic, rollback, set_autocommit
 from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings
 from kombu import Connection
 from shop.models import Order
@@ -266,6 +266,26 @@ class Commits(Capturing, TransactionTestCase):
         bill.delay_on_commit(2)
         connection.close()
         assert self.stored() == ["bill", "bill"]
+
+    def test_with_autocommit_off_only_a_call_inside_atomic_waits_for_a_commit(self):
+        set_autocommit(False)
+        try:
+            add.delay(1)
+            with atomic():
+                add.delay(2)
+            rollback()
+        finally:
+            set_autocommit(True)
+
+        assert take_sent() == ["add"]
+
+    def test_a_forked_process_does_not_store_a_call_on_its_parents_connection(self):
+        add.delay(1)
+        with patch("pillarbox.frameworks.django.guards.os") as forked, self.assertNumQueries(0):
+            forked.getpid.return_value = -1
+            add.delay(2)
+
+        assert (self.stored(), take_sent()) == (["add"], ["add"])
 
     def test_waiting_for_a_result_fails_at_once_until_the_commit(self):
         for name, (call, _tasks) in CALLS.items():
