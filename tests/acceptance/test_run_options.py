@@ -28,6 +28,10 @@ failures = FailurePolicy(retry=RetryPolicy(max_attempts=1))
 stock = pillarbox.consumer("stock", sources=["orders"], settings=ConsumerSettings({settings}), failures=failures)
 eight_handlers = threading.Barrier(8, timeout=20)
 
+def stop_the_clock_of_signals():
+    from pillarbox.support.process import signals
+    signals.time = type("Clock", (), dict(monotonic=lambda: 0.0, sleep=time.sleep))
+
 def press_ctrl_c():
     os.kill(os.getpid(), signal.SIGINT)
     while not runtime_of(stock).stop_flag.is_set():
@@ -155,8 +159,10 @@ PROGRAMS = {
     "consume": ["-m", "pillarbox", "consume"],
     "Consumer.run": ["-c", "import shop; shop.stock.run()"],
 }
-# The handler sends both copies, because a busy machine could delay this process between them.
-TWO_COPIES = "os.kill(os.getpid(), signal.SIGINT); time.sleep(0.1); press_ctrl_c(); time.sleep(0.5)"
+# A signal counts as a copy only within a second, and a busy machine can pause the process for longer than that.
+TWO_COPIES = (
+    "stop_the_clock_of_signals(); os.kill(os.getpid(), signal.SIGINT); time.sleep(0.1); press_ctrl_c(); time.sleep(0.5)"
+)
 SECOND_SIGNAL = f"press_ctrl_c(); time.sleep(1.1); press_ctrl_c()\n    {HANG}"
 
 

@@ -143,7 +143,7 @@ def test_a_failed_event_with_a_binary_key_blocks_only_that_key_and_is_found_by_t
     event_id, url = harness.dead_letters(consumer)[0].event_id, harness.database.url.render_as_string(False)
     for producer_id, is_found in (("订单_0", True), ("付款_0", False)):  # Both IDs give the same prefix.
         assert (event_id in inline.run("find", producer_id, "--json", "--database", url).out) == is_found
-    assert f"failures replay {event_id}" in run_command(harness, "trace", event_id, "--json")
+    assert f"failures replay '{event_id}'" in run_command(harness, "trace", event_id, "--json")
 
 
 @on_kafka

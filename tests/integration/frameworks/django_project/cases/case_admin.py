@@ -99,7 +99,9 @@ class Admin(TransactionTestCase):
 
         assert find_entries(viewer) == {DASHBOARD}
         self.assertContains(viewer.get(DASHBOARD), "python manage.py pillarbox ")
-        self.assertContains(viewer.get(f"{DASHBOARD}failures"), "far too large")
+        failures = viewer.get(f"{DASHBOARD}failures")
+        self.assertContains(failures, "(message hidden)")
+        self.assertNotContains(failures, "far too large")
         self.assertNotContains(viewer.get(f"{DASHBOARD}event?id={event_id}"), "teapot")
         assert viewer.get(DASHBOARD, HTTP_HOST="evil.example").status_code == 400
         assert viewer.get(discard).status_code == 403
