@@ -92,6 +92,7 @@ def test_events_can_be_added_after_the_migration_without_a_switch(
 
 
 @pytest.mark.long
+@pytest.mark.timeout(300)  # It starts more than a dozen Django processes, one after the other.
 def test_the_celery_guide_passes_its_tests_and_recovers_tasks_that_redis_has_lost(
     postgres_url: str, redis: OwnRedis, tmp_path: Path
 ) -> None:
