@@ -2,6 +2,7 @@
 
 Drivers have options that load a library, run a command or send a local file to the server. Some hide inside other
 options, such as libpq's `dsn`, so this module lists the harmless ones. Read the driver's code before you add one.
+Pillarbox's own `password_file` is not harmless, because it sends a file's content to the URL's host.
 """
 
 from __future__ import annotations
@@ -35,8 +36,6 @@ HARMLESS_OPTIONS: Final = {
     **dict.fromkeys(_PASSWORD_OPTIONS, re.compile(r"[^\0]*")),
     # With a colon, libpq loads the first part as a library.
     "sslkey": re.compile(r"[\w./-]*"),
-    # The file's content is sent to the URL's host, so it must not be any file of the user, such as an SSH key.
-    "password_file": re.compile(r"/run/secrets/[\w-]+"),
     # Other settings make the PostgreSQL server load a library.
     "options": re.compile(r'(?: ?-c ?(?:search_path|pillarbox\.notify)=[\w,"$]*+)++'),
 }
