@@ -74,6 +74,14 @@ def test_a_databases_errors_hide_the_password(scheme: str, rest: str) -> None:
     assert not find_leaks(f"{scheme}://{rest}", lambda url: check_database_responds(Config(database=url)))
 
 
+@pytest.mark.parametrize("location", ["app@127.0.0.1:1", "127.0.0.1:1"])
+def test_an_engines_errors_hide_a_password_option_with_an_at_sign(location: str) -> None:
+    def connect(url: str) -> None:
+        check_database_responds(Config(database=create_engine(url)))
+
+    assert not find_leaks(f"postgresql+psycopg://{location}/shop?password={{}}", connect, ["Zq9a@Zq9b"])
+
+
 @pytest.mark.parametrize(
     "template",
     [

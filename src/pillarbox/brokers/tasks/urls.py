@@ -10,7 +10,8 @@ from urllib.parse import urlsplit
 from pillarbox.support.text.masking import has_misplaced_at
 
 ENCODING_ADVICE: Final = (
-    "Check the port, and percent-encode the password: / is %2F, ; is %3B, ? is %3F, # is %23 and @ is %40."
+    "Check the port, and percent-encode the password and the virtual host:"
+    " / is %2F, ; is %3B, ? is %3F, # is %23 and @ is %40."
 )
 
 _SCHEME: Final = re.compile(r"\s*[\w+.-]+://")
