@@ -167,7 +167,6 @@ class CheckedDatabase:
         self.part = part
         self.dialect = engine.dialect.name.replace("mariadb", "mysql")
         self.table_name = naming_of(engine).name
-        self.quote = engine.dialect.identifier_preparer.quote
         self.engine = engine.execution_options(**{BEGIN_OPTION: "DEFERRED"})  # On SQLite, take no write lock.
         self._error_types = (exc.SQLAlchemyError, DatabaseError, OSError, engine.dialect.loaded_dbapi.Error)
         self._failures = failures
@@ -231,7 +230,8 @@ class CheckedDatabase:
                 if not cannot_list_sessions(error):
                     raise
 
-                reason = f"MySQL cannot list its sessions while a statement contains an emoji: {error.orig}"
+                # The server's message quotes that statement, and the dashboard shows this text to every user.
+                reason = "MySQL cannot list its sessions while a statement contains an emoji (error 3854)"
                 raise CannotCheckError(reason, "Run this check again when that statement has ended.") from error
 
         return self.query(read_sessions, privilege=privilege)
@@ -256,6 +256,14 @@ class CheckedDatabase:
     def skip_on_sqlite(self) -> None:
         if self.dialect == "sqlite":
             raise NotApplicableError("does not apply to SQLite")
+
+    def quote(self, name: str) -> str:
+        """Quote an identifier for a statement that the user will paste."""
+        dialect = self.engine.dialect
+        quoted = dialect.identifier_preparer.quote(name)
+
+        doubles_percent_signs = dialect.paramstyle in ("format", "pyformat")  # Only the driver needs that.
+        return quoted.replace("%%", "%") if doubles_percent_signs else quoted
 
     def grant_statement(self, privilege: str) -> str:
         """Return the statement that grants a privilege to the doctor's database user."""

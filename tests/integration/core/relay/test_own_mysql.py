@@ -301,3 +301,4 @@ def test_emoji_in_another_statement_makes_a_check_of_sessions_unknown(
     assert doctor.code == 0, doctor.out
     assert "1 unknown" in doctor.out
     assert "3854" in doctor.out
+    assert "Cannot convert string" not in doctor.out, "the server's message quotes the other statement"

@@ -126,7 +126,7 @@ def test_changes_to_prefixed_postgres_tables_are_detected_and_fixed(postgres_url
     trigger = (
         "BEFORE UPDATE ON pillarbox_a_partition FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()"
     )
-    doctor.assert_detects_and_fixes("fencing", "warn", f"CREATE TRIGGER quiet {trigger}")
+    doctor.assert_detects_and_fixes("fencing", "warn", f'CREATE TRIGGER "100% quiet" {trigger}')
     doctor.execute("CREATE PUBLICATION other FOR TABLE pillarbox_a_event")
     doctor.assert_verdict("relays", "fail", "the publication other")
     with doctor.engine.begin() as connection:
