@@ -1,6 +1,7 @@
 """Commands and logs print no credentials, and no control characters from events."""
 
 import logging
+import shlex
 import traceback
 from pathlib import Path
 
@@ -14,11 +15,12 @@ from pillarbox.brokers.url import parse_broker_url
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.errors import InvalidUrlError
+from pillarbox.events.ids import derive_id
 from pillarbox.ops.dashboard import DashboardOptions
 from pillarbox.support.config import load
 from services.waiting import wait_until
 from tests.support.cli.processes import Inline
-from tests.support.cli.shop import Shop
+from tests.support.cli.shop import Shop, parked_event
 
 SECRET = "Zq9SECRET"
 FORGED = "a\x1b]52;c;eA==\x07\x9b2J\nFORGED line"
@@ -129,3 +131,16 @@ def test_handler_error_is_escaped_in_log_records_and_stored_without_secrets(
     with engine.connect() as connection:
         assert_escaped(repr(connection.execute(text("SELECT error, traceback FROM pillarbox_inbox_parked")).all()))
     engine.dispose()
+
+
+def test_the_suggested_replay_works_for_an_event_id_that_begins_with_a_hyphen(inline: Inline, tmp_path: Path) -> None:
+    shop = Shop.create(f"sqlite:///{tmp_path}/shop.db", "database")
+    event_id = derive_id("-V1StGXR8_Z5jdHi6B")
+    shop.park(parked_event(event_id, "a", "KeyError: 'total'"), parked_event("other", "b", "KeyError: 'total'"))
+
+    trace = inline.run("trace", "--", event_id, env=shop.env).out
+    _, _, command = next(line for line in trace.splitlines() if "failures replay" in line).partition("pillarbox ")
+    result = inline.run(*shlex.split(command), env=shop.env)
+
+    assert result.code == 0, result.err
+    assert shop.rows("SELECT event_id FROM pillarbox_inbox_parked WHERE state = 'DEAD'") == [("other",)]

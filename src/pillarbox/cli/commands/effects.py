@@ -15,7 +15,7 @@ from pillarbox.cli.options import By, Limit, Reason, option
 from pillarbox.cli.outboxes import combine, map_outboxes
 from pillarbox.cli.output import table
 from pillarbox.errors import EffectNotFoundError, PillarboxError
-from pillarbox.support.text.wording import adapt_commands, shell_quote
+from pillarbox.support.text.wording import adapt_commands, quote_arguments, shell_quote
 
 if TYPE_CHECKING:
     from pillarbox.ops.repair.effects import EffectDetails
@@ -134,7 +134,7 @@ def resolve_effect(
         "verdict": decision.kind,
         "event_id": previous.event_id,
     }
-    selection = shell_quote(previous.event_id, "--consumer", previous.consumer)
+    selection = quote_arguments(previous.event_id, options=shell_quote("--consumer", previous.consumer))
     hint = f"If the event is a dead letter, replay it: pillarbox failures replay {selection}"
     return Result(data, lambda: [f"{effect_id}: {decision.kind}.", adapt_commands(hint)])
 

@@ -11,7 +11,7 @@ from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, comman
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import By, Inboxes, Reason, option, positive_seconds
 from pillarbox.cli.output import print_lines, wrap
-from pillarbox.support.text.wording import adapt_commands, age, shell_quote
+from pillarbox.support.text.wording import adapt_commands, age, quote_arguments
 
 if TYPE_CHECKING:
     from pillarbox.core.inbox.heartbeats import Heartbeat
@@ -118,7 +118,8 @@ def _render_pause(name: str, paused: PausedConsumer) -> Iterator[str]:
     for limit in COSTLY_LIMITS:
         yield from wrap(adapt_commands(limit), "  limit   ")
 
-    yield f"  resume  {adapt_commands(shell_quote('pillarbox', 'resume', name))}"
+    resume = f"pillarbox resume {quote_arguments(name)}"
+    yield f"  resume  {adapt_commands(resume)}"
     yield f"  more    {adapt_commands('pillarbox runbook consumer-paused')}"
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from pillarbox.cli.commands.trace import render_gaps
 from pillarbox.cli.output import wrap
-from pillarbox.support.text.wording import adapt_commands, counted, shell_quote
+from pillarbox.support.text.wording import adapt_commands, counted, quote_arguments, shell_quote
 
 if TYPE_CHECKING:
     from pillarbox.ops.search.reconcile import Report
@@ -87,7 +87,7 @@ def render_report(report: Report, out: Path | None) -> list[str]:
         for example in examples:
             lines += wrap(f"{example.where}  {example.evidence}", f"  {example.event_id}  ")
 
-        next_step = next_step.format(file=shell_quote(out or "FILE"), event=shell_quote(examples[0].event_id))
+        next_step = next_step.format(file=shell_quote(out or "FILE"), event=quote_arguments(examples[0].event_id))
         lines += wrap(adapt_commands(next_step), "  next: ")
 
     if report.found and out:

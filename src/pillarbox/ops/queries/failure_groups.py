@@ -32,7 +32,7 @@ from pillarbox.errors import FailureNotFoundError
 from pillarbox.events.message import Message
 from pillarbox.ops.queries import consumer_failures
 from pillarbox.ops.queries.consumer_failures import ConsumerFailureRow, ParkedMessage
-from pillarbox.support.text.wording import shell_quote
+from pillarbox.support.text.wording import quote_arguments
 
 Selection = FailureFilter | Sequence[str]
 """A filter, or event IDs."""
@@ -153,7 +153,8 @@ def read_relay_details(connection: Connection, event_id: str) -> FailureDetails 
     if event is None:
         raise FailureNotFoundError(
             f"The event of {event_id} was deleted manually. Only its error remains: {rows[0].error}.",
-            fix=f"Run `pillarbox failures discard {shell_quote(event_id)}`. `prune --keep-dead` then removes the row.",
+            fix=f"Run `pillarbox failures discard {quote_arguments(event_id)}`."
+            " `prune --keep-dead` then removes the row.",
         )
 
     repairs = read_repairs(connection, event.id, limit=None)

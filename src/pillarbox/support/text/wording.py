@@ -20,6 +20,9 @@ _COMMAND: Final = re.compile(
 )
 _NEEDS_ESCAPES: Final = frozenset("`'")
 _UNSAFE_BYTE: Final = re.compile(rb"[^\w./:-]")
+_WORD: Final = re.compile(r"\$?'[^']*+'|\S+")
+_OPTION_NAME: Final = re.compile(r"--[a-z-]+")
+_OPTIONS_WITH_NAMES: Final = ("--key", "--type", "--destination", "--consumer")
 _OUTBOX_OPTIONS: Final = ("--database", "--outbox", "--table-prefix")
 # The options that a command repeats, if they are not `--config` and the outbox's.
 _ACCEPTED_OPTIONS: Final = {
@@ -54,12 +57,25 @@ def selecting_outbox(name: str) -> Iterator[None]:
 def shell_quote(*words: object) -> str:
     r"""Quote each word for a shell, and join them. Every value in a command that a user may paste goes through this.
 
-    >>> print(shell_quote("pillarbox", "retire", "orders$(reboot)"))
-    pillarbox retire 'orders$(reboot)'
+    >>> print(shell_quote("--destination", "orders$(reboot)"))
+    --destination 'orders$(reboot)'
     >>> print(shell_quote("one\n`two`"))
     $'one\x0a\x60two\x60'
     """
     return " ".join(_quote_word(str(word)) for word in words)
+
+
+def quote_arguments(*arguments: object, options: str = "") -> str:
+    """Quote the positional arguments of a `pillarbox` command, and add its `options`, which are already quoted.
+
+    An event ID from another producer, or a destination, can begin with a hyphen. Such an argument follows `--`.
+
+    >>> quote_arguments("7", options="--consumer stock"), quote_arguments("-V1s", options="--consumer stock")
+    ('7 --consumer stock', '--consumer stock -- -V1s')
+    """
+    if any(str(argument).startswith("-") for argument in arguments):
+        return f"{options} -- {shell_quote(*arguments)}".lstrip()
+    return f"{shell_quote(*arguments)} {options}".rstrip()
 
 
 def _quote_word(word: str) -> str:
@@ -87,15 +103,31 @@ def _adapt_command(name: str, rest: str) -> str:
     group = name.split()[0]
     accepted_by_group = _ACCEPTED_OPTIONS.get(group, ("--config", *_OUTBOX_OPTIONS))
     accepted = _ACCEPTED_OPTIONS.get(name, accepted_by_group)
-    if any(option in rest for option in _OUTBOX_OPTIONS):  # The command selects its own outbox.
+    own_options = _find_options(rest)
+    if not own_options.isdisjoint(_OUTBOX_OPTIONS):  # The command selects its own outbox.
         accepted = tuple(option for option in accepted if option not in _OUTBOX_OPTIONS)
 
     options = ""
     for option, value in OPTIONS.get():
-        if option in accepted and option not in rest:
+        if option in accepted and option not in own_options:
             options += f" {option} {shell_quote(value)}"
 
     return f"{PROGRAM.get()} {name}{options}{rest}"
+
+
+def _find_options(command: str) -> set[str]:
+    """Return the options in a command, without the names and keys that only look like options."""
+    options = set()
+    words = iter(_WORD.findall(command))
+    for word in words:
+        if word == "--":
+            break
+        if word in _OPTIONS_WITH_NAMES:
+            next(words, None)
+        elif option := _OPTION_NAME.match(word):
+            options.add(option[0])
+
+    return options
 
 
 def counted(number: int, singular: str, plural: str = "") -> str:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from pillarbox.support.text.masking import mask_text, printable
-from pillarbox.support.text.wording import adapt_commands, shell_quote
+from pillarbox.support.text.wording import adapt_commands, selecting_outbox, shell_quote
 from tests.support.paths import ROOT
 
 NAMES = (
@@ -21,8 +21,11 @@ PROGRAMS = r"pillarbox (?!consumer|ended|$)|manage\.py |kafka-[a-z-]+\.sh |rabbi
 IN_COMMAND = re.compile(rf"(?:^|`|: )(?:{PROGRAMS})[^`]*$|(?:^| )--[a-z-]+[ =]$")
 """Matches the text before a value that is in a command, or that follows an option."""
 
+BEFORE_ARGUMENT = re.compile(r"(?:^|`|: )pillarbox(?: [a-z][a-z-]*){1,2} $")
+"""Matches the text before the first positional argument of a command."""
+
 SAFE_VALUE = re.compile(
-    r"shell_quote\(.*\)|_?[A-Z_]+"
+    r"(?:shell_quote|quote_arguments)\(.*\)|_?[A-Z_]+"
     r"|selection|options"  # Several words that are already quoted.
     r"|config\.ack_wait|fifo_attribute|finding\.advice"  # Numbers, times and Pillarbox's own words.
     r"|minutes|count_rewound_minutes\(facts\)|ceil\(.*\)|next_offset|search\.next|last_failed_at|.*\.recorded_at"
@@ -41,6 +44,16 @@ def test_a_shown_command_passes_a_name_to_the_program_unchanged(name: str, tmp_p
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.parametrize(
+    "words", [("--key", "x--outbox"), ("--key", "--outbox"), ("--type", "a --database b"), ("--", "--database")]
+)
+def test_a_name_that_looks_like_an_option_does_not_change_the_selected_outbox(words: tuple[str, ...]) -> None:
+    with selecting_outbox("eu"):
+        command = adapt_commands(f"pillarbox failures replay {shell_quote(*words)}")
+
+    assert command == f"pillarbox failures replay --outbox eu {shell_quote(*words)}"
+
+
 def find_unquoted_values(source: str) -> Iterator[str]:
     for node in ast.walk(ast.parse(source)):
         text = ""
@@ -49,7 +62,8 @@ def find_unquoted_values(source: str) -> Iterator[str]:
                 text += str(part.value)
             elif isinstance(part, ast.FormattedValue):
                 value = ast.unparse(part.value)
-                if IN_COMMAND.search(text) and not SAFE_VALUE.fullmatch(value):
+                may_be_read_as_option = BEFORE_ARGUMENT.search(text) and value.startswith("shell_quote")
+                if may_be_read_as_option or (IN_COMMAND.search(text) and not SAFE_VALUE.fullmatch(value)):
                     yield f"{text}{{{value}}}"
                 text += "VALUE"
 

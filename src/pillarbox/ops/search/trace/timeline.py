@@ -15,7 +15,7 @@ from pillarbox.ops.queries.parked_health import ParkedRow
 from pillarbox.ops.queries.systems import format_consumer_options
 from pillarbox.ops.search.trace.collect import ConsumerRecord, OutboxRecord, Presence, TraceFacts
 from pillarbox.support.text.i18n import gettext
-from pillarbox.support.text.wording import shell_quote
+from pillarbox.support.text.wording import quote_arguments, shell_quote
 
 StepOutcome = Literal["good", "bad", "open", "operator"]
 """The step succeeded ("good"), failed ("bad"), is unfinished ("open"), or was an operator's action ("operator")."""
@@ -150,7 +150,7 @@ def _find_problems(facts: TraceFacts) -> Iterator[Verdict]:
                 summary = gettext(
                     "{consumer} started {step!r}, and the outcome is unknown.", consumer=consumer.name, step=effect.step
                 )
-                yield Verdict("in_doubt", summary, f"pillarbox effects show {shell_quote(effect.effect_id)}")
+                yield Verdict("in_doubt", summary, f"pillarbox effects show {quote_arguments(effect.effect_id)}")
 
         if consumer.parked:
             yield _parked_verdict(consumer.parked, format_consumer_options(consumer.name, consumer.inbox))
@@ -167,9 +167,8 @@ def _parked_verdict(parked: ParkedRow, selection: str) -> Verdict:
     match parked.state:
         case "DEAD":
             summary = gettext("Dead letter in {consumer}: {error}", consumer=consumer, error=parked.error)
-            return Verdict(
-                "consumer_dead_letter", summary, f"pillarbox failures replay {shell_quote(parked.event_id)} {selection}"
-            )
+            replay = f"pillarbox failures replay {quote_arguments(parked.event_id, options=selection)}"
+            return Verdict("consumer_dead_letter", summary, replay)
         case "RETRY":
             summary = gettext("Retrying in {consumer}: {state}.", consumer=consumer, state=state)
             return Verdict("consumer_retry", summary, f"pillarbox failures list {selection}")
@@ -203,16 +202,16 @@ def _unpublished_verdict(delivery: DeliveryState) -> Verdict:
     match delivery.state:
         case "ORPHAN":
             summary = gettext("Not queued for {to} and has no receipt, so no relay will publish it.", to=destination)
-            return Verdict("orphan", summary, f"pillarbox requeue {shell_quote(event_id)}")
+            return Verdict("orphan", summary, f"pillarbox requeue {quote_arguments(event_id)}")
         case "DEAD":
             summary = gettext("Dead letter in the relay, for {to}: {error}", to=destination, error=error)
-            return Verdict("dead", summary, f"pillarbox failures replay {shell_quote(event_id)}")
+            return Verdict("dead", summary, f"pillarbox failures replay {quote_arguments(event_id)}")
         case "HELD":
             summary = gettext("Held in the relay, for {to}: {error}", to=destination, error=error)
             return Verdict("held", summary, f"pillarbox failures list --destination {shell_quote(destination)}")
         case "RETRY":
             summary = gettext("Retrying in the relay, for {to}: {error}", to=destination, error=error)
-            return Verdict("retry", summary, f"pillarbox failures show {shell_quote(event_id)}")
+            return Verdict("retry", summary, f"pillarbox failures show {quote_arguments(event_id)}")
         case "DISCARDED":
             summary = gettext("Discarded by an operator. It will not be published to {to}.", to=destination)
             return Verdict("discarded", summary)

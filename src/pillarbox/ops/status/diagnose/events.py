@@ -10,7 +10,7 @@ from pillarbox.events.destination import is_task
 from pillarbox.ops.queries.snapshot import LATE_SECONDS, Facts, Finding
 from pillarbox.ops.status.causes import CAUSES
 from pillarbox.support.text.i18n import gettext, ngettext
-from pillarbox.support.text.wording import shell_quote
+from pillarbox.support.text.wording import quote_arguments, shell_quote
 
 MAX_FINDINGS_PER_CAUSE: Final = 5
 
@@ -47,7 +47,7 @@ def check_destinations(facts: Facts) -> Iterator[Finding]:
                 intended=intended,
                 fix=fix,
             )
-            commands.insert(0, shell_quote("pillarbox", "redirect", name, intended, "--reason", "TEXT"))
+            commands.insert(0, f"pillarbox redirect {quote_arguments(name, intended, options='--reason TEXT')}")
         elif cause == "destination-missing":
             advice = gettext(
                 "If the name is misspelled, correct the application, and move the waiting events with"
@@ -165,7 +165,7 @@ def check_dead_letters(facts: Facts) -> Iterator[Finding]:
             advice = gettext("Inspect one of them, fix the cause, then replay them.")
             selection = shell_quote("--destination", group.destination, "--type", group.event_type)
             commands = [
-                shell_quote("pillarbox", "failures", "show", group.event_id),
+                f"pillarbox failures show {quote_arguments(group.event_id)}",
                 f"pillarbox failures replay {selection} --reason TEXT",
             ]
 
@@ -249,7 +249,7 @@ def check_retries(facts: Facts) -> Iterator[Finding]:
             advice=gettext(
                 "Each event will be published or become a dead letter. Later events with the same key are held."
             ),
-            commands=[shell_quote("pillarbox", "trace", group.event_id or "")],
+            commands=[f"pillarbox trace {quote_arguments(group.event_id or '')}"],
             evidence=[group.error],
             since=group.since,
             events=group.events,
