@@ -5,6 +5,7 @@ import signal
 import socket
 import urllib.error
 import urllib.request
+from pathlib import Path
 
 import pytest
 
@@ -13,6 +14,19 @@ from tests.support.cli.processes import Cli
 from tests.support.cli.shop import Shop
 
 pytestmark = pytest.mark.matrix("each_case")
+
+QUOTING_PUBLISHER = """
+from pillarbox.brokers import Publisher, PublisherCapabilities
+from pillarbox.errors import BrokerUnavailableError
+
+class QuotingPublisher(Publisher):
+    capabilities = PublisherCapabilities(scheme="quoting", positions=False, headers=True)
+
+    def publish(self, messages, unordered=()):
+        raise BrokerUnavailableError(f"Cannot send {messages[0].key} with {messages[0].payload}.")
+
+publisher = QuotingPublisher()
+"""
 
 
 def test_relay_becomes_ready_counts_published_events_and_stops_cleanly(cli: Cli, shop: Shop) -> None:
@@ -25,6 +39,19 @@ def test_relay_becomes_ready_counts_published_events_and_stops_cleanly(cli: Cli,
         relay.process.send_signal(signal.SIGTERM)
         result = relay.ended()
     assert (result.code, result.json["sent"]) == (0, 20)
+
+
+def test_the_probes_report_an_outage_without_the_error_that_quotes_an_event(cli: Cli, tmp_path: Path) -> None:
+    shop = Shop.create(f"sqlite:///{tmp_path}/shop.db", "quoting:publisher")
+    shop.add_events(1)
+    (cli.folder / "quoting.py").write_text(QUOTING_PUBLISHER)
+
+    with cli.started("relay", *HTTP_ON_ANY_PORT, env=shop.env) as relay:
+        relay.wait_for("Cannot send")
+        relay.until(lambda: "broker is unreachable" in get(relay, "/ready")[1])
+        bodies = [get(relay, path)[1] for path in ("/health", "/ready", "/metrics")]
+
+    assert not [body for body in bodies if "Cannot send" in body]
 
 
 @pytest.mark.long

@@ -54,7 +54,7 @@ def test_a_consumer_reads_nothing_until_the_api_returns(
         assert publisher.publish([sent]) == [Confirmed()]
 
     with consumer.start(timeout=0) as running:
-        running.wait_until(lambda: "management API" in str(consumer.health().problems), 30)
+        running.wait_until(lambda: "management API" in str(consumer.health().errors), 30)
         assert not consumer.health().ready
         assert consumer.stats.received == 0
         api.heal()

@@ -10,6 +10,7 @@ from typing import Final
 from sqlalchemy import Connection
 
 from pillarbox.core.consumer.coordination.context import ConsumerContext
+from pillarbox.core.consumer.coordination.monitoring import HAS_ERRORS
 from pillarbox.db.connections.sharing import shared_pool
 from pillarbox.effects.sql import in_doubt
 from pillarbox.errors import DatabaseBusyError, PillarboxError
@@ -17,6 +18,9 @@ from pillarbox.ops.telemetry.metrics import ConsumerCollector, RelayMonitor
 from pillarbox.ops.telemetry.server import ListenAddress, monitoring_routes, serve
 from pillarbox.support.process.background_work import create_thread
 from pillarbox.support.process.health import Health
+from pillarbox.support.text.logs import get_logger
+
+_log = get_logger("pillarbox.consumer")
 
 PROBE_INTERVAL_SECONDS: Final = 5.0
 
@@ -66,24 +70,29 @@ class _DatabaseProbe:
         self._stack = ExitStack()
         self._pool = self._stack.enter_context(shared_pool(runtime.database_for_probe()))
         self._effects_in_doubt: int | None = None
-        self._problems: tuple[str, ...] = ()
+        self._error = ""
 
     def health(self) -> Health:
-        live, ready, problems, details = self._runtime.health()
-        probe_problems = self._problems
-        details = {**details, "effects_in_doubt": self._effects_in_doubt}
-        return Health(live, ready and not probe_problems, problems or probe_problems, details)
+        health = self._runtime.health()
+        health = health._replace(details={**health.details, "effects_in_doubt": self._effects_in_doubt})
+
+        error = self._error
+        if error and health.ready:
+            return health._replace(ready=False, problems=(HAS_ERRORS,), errors=(error,))
+        return health
 
     def run(self) -> None:
         while not self.stopped.is_set():
-            # The count and the problems are assigned together, because `health` reads both in another thread.
+            # The count and the error are assigned together, because `health` reads both in another thread.
             try:
-                self._effects_in_doubt, self._problems = self._pool.run_periodic(self._count_effects_in_doubt), ()
+                self._effects_in_doubt, self._error = self._pool.run_periodic(self._count_effects_in_doubt), ""
             except DatabaseBusyError:
-                self._effects_in_doubt, self._problems = None, ()
-            except Exception as error:  # noqa: BLE001 - a custom connection hook may raise anything; /ready reports it
-                problem = str(error) if isinstance(error, PillarboxError) else f"cannot connect: {type(error).__name__}"
-                self._effects_in_doubt, self._problems = None, (problem,)
+                self._effects_in_doubt, self._error = None, ""
+            except Exception as error:  # noqa: BLE001 - a custom connection hook may raise anything
+                text = str(error) if isinstance(error, PillarboxError) else f"cannot connect: {type(error).__name__}"
+                if not self._error:
+                    _log.warning("consumer %s is not ready: %s", self._runtime.name, text)
+                self._effects_in_doubt, self._error = None, text
 
             self.stopped.wait(PROBE_INTERVAL_SECONDS)
 

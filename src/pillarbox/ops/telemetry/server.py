@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import io
 import json
+import re
 import socket
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -22,6 +23,7 @@ from pillarbox.ops.telemetry.metrics import (
     make_renderer,
 )
 from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.process.health import Health
 from pillarbox.support.text.logs import get_logger
 
 log = get_logger("pillarbox.telemetry")
@@ -36,6 +38,8 @@ MAX_REQUEST_BYTES: Final = 32 * 1024
 """The limit for the request line and all headers together. A body is never read. Python's own limit is 6 MB."""
 
 _MAX_DISCARDED_BYTES: Final = 8 * 1024 * 1024
+
+_ERROR_CODE: Final = re.compile(r"(?<=\[)PB-\d{3}(?=\])")
 
 
 class Response(NamedTuple):
@@ -84,10 +88,10 @@ def monitoring_routes(monitor: RelayMonitor, consumers: Sequence[ConsumerCollect
     def probe(field: str, **details: object) -> Response:
         snapshots = monitor.snapshots()
         relays = [
-            {"relay": relay, "outbox": outbox, **health._asdict(), "restarts": counters.get("restarts", 0)}
+            {"relay": relay, "outbox": outbox, **_describe_health(health), "restarts": counters.get("restarts", 0)}
             for outbox, relay, counters, health in snapshots
         ]
-        states = [{"consumer": consumer.name, **consumer.health()._asdict()} for consumer in consumers]
+        states = [{"consumer": consumer.name, **_describe_health(consumer.health())} for consumer in consumers]
         if states:
             details["consumers"] = states
 
@@ -98,6 +102,17 @@ def monitoring_routes(monitor: RelayMonitor, consumers: Sequence[ConsumerCollect
         "/health": lambda _accept: probe("live"),
         "/ready": lambda _accept: probe("ready", findings=_list_findings(monitor)),
         "/metrics": _metrics_handler(make_renderer(MergedCollector([RelayCollector(monitor), *consumers]))),
+    }
+
+
+def _describe_health(health: Health) -> dict[str, Any]:
+    """Return what anyone who reaches the port may read. An error can quote an event, so only its code is included."""
+    return {
+        "live": health.live,
+        "ready": health.ready,
+        "problems": health.problems,
+        "error_codes": sorted({code for error in health.errors for code in _ERROR_CODE.findall(error)}),
+        "details": health.details,
     }
 
 

@@ -87,7 +87,7 @@ def test_outage_during_a_handler_does_not_count_as_an_attempt(
     consumer.on("thing.happened")(handle if atomic else handle_with_own_session)
     proxied.harness.send(proxied.harness.message())
     with consumer.start() as running:
-        running.wait_until(lambda: has_tried_to_write.is_set() and consumer.health().problems, WAIT)
+        running.wait_until(lambda: has_tried_to_write.is_set() and consumer.health().errors, WAIT)
         assert "ann@example.org" not in str(consumer.health()), "health checks must not quote a handler's values"
         proxied.proxy.heal()
         proxied.harness.wait_until_finished(running, consumer, 1)

@@ -163,7 +163,7 @@ def assert_not_ready_until_granted(access: Access, consumer: Consumer) -> None:
         findings = monitor.status().findings
         return any("cannot consume" in finding.title and has_reason(finding.evidence) for finding in findings)
 
-    wait_until(lambda: has_reason(consumer.health().problems), WAIT, lambda: f"the reason in {consumer.health()}")
+    wait_until(lambda: has_reason(consumer.health().errors), WAIT, lambda: f"the reason in {consumer.health()}")
     wait_until(is_reported_by_status, WAIT, "the finding")
     assert consumer.health().live
     access.grant()

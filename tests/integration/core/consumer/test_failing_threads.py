@@ -35,7 +35,7 @@ def failing(owner: object, name: str) -> Iterator[None]:
 
 def wait_until_unready(consumer: Consumer, thread: str) -> None:
     problem = f"the thread {thread} keeps failing with InvalidRequestError; see the log"
-    wait_until(lambda: problem in consumer.health().problems, what=lambda: str(consumer.health()))
+    wait_until(lambda: problem in consumer.health().errors, what=lambda: str(consumer.health()))
     assert not consumer.health().ready
 
 

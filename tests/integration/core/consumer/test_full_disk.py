@@ -84,7 +84,7 @@ def assert_consumer_waits_for_space(engine: Engine, fill: Callable[[], object], 
     with consumer.start() as running:
         fill()
         harness.send(*[harness.message(n, key=f"k{n % 3}") for n in range(12)])
-        running.wait_until(lambda: consumer.stats.database_unavailable >= 3 or consumer.health().problems, WAIT)
+        running.wait_until(lambda: consumer.stats.database_unavailable >= 3 or consumer.health().errors, WAIT)
         assert len(harness.notes()) < 12
         free()
         harness.wait_until_finished(running, consumer, 12)

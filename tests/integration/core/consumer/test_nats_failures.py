@@ -226,7 +226,7 @@ def test_later_messages_wait_for_one_that_went_to_another_client(harness: Consum
             info = f"CONSUMER.INFO.{harness.source}.{durable_name('stock', harness.source)}"
             running.wait_until(lambda: nats.streams.api(info)["num_waiting"] == 2, WAIT)
             harness.send(*map(harness.message, range(10)))
-            running.wait_until(lambda: "Another client" in str(consumer.health().problems), WAIT)
+            running.wait_until(lambda: "Another client" in str(consumer.health().errors), WAIT)
             other.close()
             running.wait_until(lambda: consumer.stats.applied == 10 and consumer.health().ready, WAIT)
     assert list(map(int, harness.notes())) == list(range(10))

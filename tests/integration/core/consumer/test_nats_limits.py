@@ -63,7 +63,7 @@ def test_a_servers_limit_on_pull_requests_is_reported_until_prefetch_is_lowered(
             health = refused.health()
 
         assert (health.live, health.ready) == (True, False)
-        assert "Set `prefetch`" in health.problems[0]
+        assert "Set `prefetch`" in health.errors[0]
 
         corrected = harness.recording_consumer("stock", broker_options={"prefetch": 100})
         with corrected.start() as running:

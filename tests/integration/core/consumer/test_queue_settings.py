@@ -132,7 +132,7 @@ def test_a_consumer_waits_for_another_client_of_its_queue(rabbit: Rabbit, engine
     harness.send(harness.message(1), harness.message(2))
     consumer = harness.recording_consumer()
     with consumer.start():
-        wait_until(lambda: "another client" in str(consumer.health().problems))
+        wait_until(lambda: "another client" in str(consumer.health().errors))
         other.close()
         wait_until(lambda: len(harness.notes()) == 2 and consumer.health().ready)
     assert harness.notes() == ["1", "2"]
@@ -147,7 +147,7 @@ def waiting_for_unsubscribed_client(rabbit: Rabbit, harness: ConsumerHarness) ->
     next(other.consume(queue_name(harness.source), inactivity_timeout=30))
     consumer = harness.recording_consumer()
     with consumer.start():
-        wait_until(lambda: "another client stops reading" in str(consumer.health().problems))
+        wait_until(lambda: "another client stops reading" in str(consumer.health().errors))
         other.cancel()
         yield consumer
         other.close()
@@ -164,7 +164,7 @@ def test_a_client_that_has_unsubscribed_but_still_has_a_message_is_not_overtaken
     harness = ConsumerHarness(rabbit, engine)
     with closing(rabbit.connection), waiting_for_unsubscribed_client(rabbit, harness) as consumer:
         reason = "still has 1 unacknowledged" if has_api else "to return its messages"
-        wait_until(lambda: harness.notes() or reason in str(consumer.health().problems))
+        wait_until(lambda: harness.notes() or reason in str(consumer.health().errors))
     assert harness.notes() == ["1", "2"]
     assert ("could not check" in caplog.text) == (not has_api)
 
@@ -178,7 +178,7 @@ def test_an_outage_of_the_management_api_does_not_end_the_wait_for_another_clien
         rabbit.broker = f"{rabbitmq4_url}?management=http://127.0.0.1:{proxy.port}"
         harness = ConsumerHarness(rabbit, engine)
         with waiting_for_unsubscribed_client(rabbit, harness) as consumer:
-            wait_until(lambda: "still has 1 unacknowledged" in str(consumer.health().problems))
+            wait_until(lambda: "still has 1 unacknowledged" in str(consumer.health().errors))
             proxy.refuse()
             wait_until(lambda: harness.notes() or caplog.text.count("could not check") == 2)
             proxy.heal()
@@ -192,7 +192,7 @@ def test_an_expired_lease_does_not_end_the_wait_for_another_client(rabbit: Rabbi
         with engine.begin() as connection:
             connection.exec_driver_sql("LOCK TABLE pillarbox_inbox_lease")
             time.sleep(MAX_LEASE_SECONDS + 1)
-        wait_until(lambda: harness.notes() or "still has 1 unacknowledged" in str(consumer.health().problems))
+        wait_until(lambda: harness.notes() or "still has 1 unacknowledged" in str(consumer.health().errors))
     assert harness.notes() == ["1", "2"]
 
 

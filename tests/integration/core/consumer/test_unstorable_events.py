@@ -35,7 +35,7 @@ def test_event_too_large_to_park_stays_in_the_broker_and_blocks_only_its_key(
 
     harness.send(harness.message(payload=b'{"n":1}' + b" " * limit), harness.message(2))
     with consumer.start() as running:
-        running.wait_until(lambda: "max_allowed_packet" in str(consumer.health().problems), WAIT)
+        running.wait_until(lambda: "max_allowed_packet" in str(consumer.health().errors), WAIT)
         harness.send(harness.message(3, key="other"))
         running.wait_until(lambda: consumer.stats.acknowledged, WAIT)
         assert consumer.health()[:2] == (True, False)

@@ -220,7 +220,7 @@ def test_relay_waits_while_its_account_is_locked_or_out_of_connections(
                 harness.add("k0")
             harness.add("k0")
             wait_until(
-                lambda: bool(active_relay.health().details["waits_for"]) and not active_relay.health().ready,
+                lambda: bool(active_relay.health().errors) and not active_relay.health().ready,
                 20,
                 "a refusal",
             )
@@ -236,6 +236,6 @@ def test_relay_waits_while_the_schema_has_another_version(harness: RelayHarness,
     harness.execute("UPDATE pillarbox_meta SET schema_version = 99")
     with running_relay(harness.url, broker) as active_relay:
         harness.add("k0")
-        wait_until(lambda: "PB-007" in str(active_relay.health().details["waits_for"]), 20, "a refusal")
+        wait_until(lambda: "PB-007" in str(active_relay.health().errors), 20, "a refusal")
         harness.execute(f"UPDATE pillarbox_meta SET schema_version = {SCHEMA_VERSION}")
         wait_until(lambda: active_relay.stats.sent == 1, 20, "publishing to continue")

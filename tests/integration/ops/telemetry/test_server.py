@@ -69,6 +69,15 @@ def test_health_and_readiness_are_reported_separately(relays: FakeRelays, addres
     assert get(address, "/health")[0] == 503
 
 
+def test_the_probes_show_the_code_of_an_error_but_not_its_message(relays: FakeRelays, address: ListenAddress) -> None:
+    relays.health = Health(True, False, errors=("[PB-008] Access denied for ann@example.org.",))
+
+    for path in ("/health", "/ready"):
+        _, body = get(address, path)
+        assert json.loads(body)["relays"][0]["error_codes"] == ["PB-008"]
+        assert b"ann@example.org" not in body
+
+
 def test_no_endpoint_names_an_ordering_key(relays: FakeRelays, address: ListenAddress) -> None:
     now = datetime.now(UTC)
     backlog = Backlog({"HELD": 1}, {}, None, 1, 0, destinations=[DestinationBacklog("orders", 1, 1.0, 1)])

@@ -89,7 +89,7 @@ def test_relay_is_not_ready_at_any_moment_of_an_outage(form: OutboxForm, outbox:
         return broker.connections + broker.calls >= 20
 
     with running(relay):
-        wait_until(lambda: "the memory broker is down" in str(relay.health().details["waits_for"]))
+        wait_until(lambda: "the memory broker is down" in str(relay.health().errors))
         wait_until(observe, interval=0.001)
 
         broker.down = False

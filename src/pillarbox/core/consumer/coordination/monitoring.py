@@ -33,6 +33,9 @@ _log = get_logger("pillarbox.consumer")
 NOT_READY_AFTER_SECONDS: Final = 60.0
 NOT_LIVE_AFTER_SECONDS: Final = 300.0
 
+HAS_ERRORS: Final = "the consumer has an error; see its log or run `pillarbox status`"
+"""The problem that stands for any number of errors, whose messages can quote an event."""
+
 
 @dataclass(slots=True)
 class Instruments:
@@ -117,7 +120,8 @@ def evaluate_health(state: LoopState, now: datetime, *, running: bool, paused: b
     (False, False, ('the consumer has not polled for 301 s',))
     """
     seconds_since_poll = state.seconds_since_poll or 0.0
-    problems = [error for error in state.errors if error]
+    errors = tuple(error for error in state.errors if error)
+    problems = [HAS_ERRORS] if errors else []
     if not running:
         problems = ["the consumer is not running"]
     elif state.seconds_since_poll is None and not problems:
@@ -132,7 +136,7 @@ def evaluate_health(state: LoopState, now: datetime, *, running: bool, paused: b
     ages = [event_age(incoming, now) for incoming in state.buffered]
     lag = max([0.0, *ages])
     details = {"paused": paused, "buffered": len(state.buffered), "lag_seconds": lag}
-    return Health(live=live, ready=not problems, problems=tuple(problems), details=details)
+    return Health(live=live, ready=not problems, problems=tuple(problems), details=details, errors=errors)
 
 
 def event_age(incoming: IncomingMessage, now: datetime) -> float:

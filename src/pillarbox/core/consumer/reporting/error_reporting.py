@@ -121,18 +121,12 @@ class InternalErrors:
 
     def record(self, error: BaseException) -> float:
         """Log an error, and return the seconds to wait before the next try."""
-        summary = f"internal error: {type(error).__name__}"  # The message can name a key, and `/ready` needs no login.
         with self._lock:
             # Assign both together, because `problem` reads them without the lock.
-            self._latest, self._latest_at = summary, time.monotonic()
+            self._latest, self._latest_at = f"internal error: {format_reason(error)}", time.monotonic()
             if self._limiter.allow(type(error).__name__, self._latest_at) is not None:
-                _log.error(
-                    "consumer %s: internal error: %s; it will try again."
-                    " If the traceback ends in Pillarbox, please report it",
-                    self._consumer,
-                    format_reason(error),
-                    exc_info=error,
-                )
+                template = "consumer %s: %s; it will try again. If the traceback ends in Pillarbox, please report it"
+                _log.error(template, self._consumer, self._latest, exc_info=error)
         return INTERNAL_ERROR_RETRY_SECONDS
 
 
@@ -193,7 +187,7 @@ def is_outage(error: BaseException, dialect: Dialect) -> bool:
 def describe_database_error(error: BaseException) -> str:
     """Format an error without the statement, its parameters and the row that SQLAlchemy and PostgreSQL append.
 
-    These can contain the payload and the ordering key, and anyone who reaches the health port can read the result.
+    These can contain the whole payload, which does not belong in a log or a heartbeat.
     """
     text = format_reason(error)
     for marker in (" [SQL: ", " DETAIL: ", " CONTEXT: "):
