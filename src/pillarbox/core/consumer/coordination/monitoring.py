@@ -34,7 +34,7 @@ NOT_READY_AFTER_SECONDS: Final = 60.0
 NOT_LIVE_AFTER_SECONDS: Final = 300.0
 
 HAS_ERRORS: Final = "the consumer has an error; see its log or run `pillarbox status`"
-"""The problem that stands for any number of errors, whose messages can quote an event."""
+"""Reported instead of the errors themselves, because their messages can quote an event."""
 
 
 @dataclass(slots=True)
