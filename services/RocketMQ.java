@@ -1,8 +1,11 @@
 import io.grpc.BindableService;
 import java.lang.reflect.AccessibleObject;
 import java.net.InetAddress;
+import org.apache.rocketmq.broker.BrokerController;
 import org.apache.rocketmq.broker.BrokerStartup;
+import org.apache.rocketmq.common.TopicConfig;
 import org.apache.rocketmq.common.utils.StartAndShutdown;
+import org.apache.rocketmq.namesrv.NamesrvController;
 import org.apache.rocketmq.namesrv.NamesrvStartup;
 import org.apache.rocketmq.proxy.ProxyStartup;
 import org.apache.rocketmq.proxy.config.ConfigurationManager;
@@ -19,9 +22,13 @@ class RocketMQ extends ProxyStartup {
     public static void main(String[] arguments) {
         try {
             listenOnLoopbackOnly();
-            NamesrvStartup.main(new String[] {"-c", arguments[0] + "/namesrv.conf"});
-            BrokerStartup.main(new String[] {"-c", arguments[0] + "/broker.conf"});
-            startProxy("-pc", arguments[0] + "/proxy.json");
+            var nameServer = NamesrvStartup.main0(new String[] {"-c", arguments[0] + "/namesrv.conf"});
+            var broker = BrokerStartup.createBrokerController(new String[] {"-c", arguments[0] + "/broker.conf"});
+            BrokerStartup.start(broker);
+
+            initConfiguration(parseCommandLineArgument(new String[] {"-pc", arguments[0] + "/proxy.json"}));
+            createHeartbeatTopic(nameServer, broker);
+            startProxy();
         } catch (Exception error) {
             error.printStackTrace();
             System.exit(1);
@@ -34,8 +41,21 @@ class RocketMQ extends ProxyStartup {
         open(addresses.getClass().getDeclaredField("anyLocalAddress")).set(addresses, InetAddress.getLoopbackAddress());
     }
 
-    private static void startProxy(String... options) throws Exception {
-        initConfiguration(parseCommandLineArgument(options));
+    /**
+     * The proxy would create this topic itself, but it does not wait until the name server knows the topic. On a busy
+     * machine, it then fails to start. The process that starts this JVM limits the wait.
+     */
+    private static void createHeartbeatTopic(NamesrvController nameServer, BrokerController broker) throws Exception {
+        String topic = ConfigurationManager.getProxyConfig().getHeartbeatSyncerTopicName();
+        broker.getTopicConfigManager().updateTopicConfig(new TopicConfig(topic, 1, 1));
+
+        while (nameServer.getRouteInfoManager().pickupTopicRouteData(topic) == null) {
+            broker.registerBrokerAll(/* checkOrderConfig */ true, /* oneway */ false, /* forceRegister */ true);
+            Thread.sleep(100);
+        }
+    }
+
+    private static void startProxy() throws Exception {
         var createService = ProxyStartup.class.getDeclaredMethod("createServiceProcessor", MessagingProcessor.class);
         var service = (BindableService) open(createService).invoke(null, createMessagingProcessor());
         ((StartAndShutdown) open(ProxyStartup.class.getDeclaredField("PROXY_START_AND_SHUTDOWN")).get(null)).start();
