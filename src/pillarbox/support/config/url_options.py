@@ -2,7 +2,8 @@
 
 Drivers have options that load a library, run a command or send a local file to the server. Some hide inside other
 options, such as libpq's `dsn`, so this module lists the harmless ones. Read the driver's code before you add one.
-Pillarbox's own `password_file` is not harmless, because it sends a file's content to the URL's host.
+Pillarbox's own `password_file` is not harmless, because it sends a file's content to the URL's host. Neither is
+libpq's `hostaddr`, because libpq sends the password that `~/.pgpass` has for `host` to that other address.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from urllib.parse import unquote_plus
 
 _PLAIN_OPTIONS: Final = (
     # Databases
-    *("host", "hostaddr", "port", "user", "dbname", "unix_socket", "charset", "client_encoding", "application_name"),
+    *("host", "port", "user", "dbname", "unix_socket", "charset", "client_encoding", "application_name"),
     *("connect_timeout", "read_timeout", "write_timeout", "timeout", "target_session_attrs", "prepare_threshold"),
     *("keepalives", "keepalives_idle", "keepalives_interval", "keepalives_count", "mode", "uri", "table_prefix"),
     *("ssl", "sslmode", "sslrootcert", "sslcert", "channel_binding", "ssl_mode", "ssl_ca", "ssl_cert", "ssl_key"),
@@ -22,7 +23,7 @@ _PLAIN_OPTIONS: Final = (
     *("ca", "cert", "key", "verify", "tls", "heartbeat", "declare", "management", "allow_delivery_limit"),
     *("allow_discard", "stream", "deduplicate", "durable", "replicas", "maxmemory_policy"),
     # SQS and SNS
-    *("account", "profile", "endpoint"),
+    *("account", "profile"),
     # Kafka
     *("security.protocol", "sasl.mechanism", "sasl.mechanisms", "sasl.username", "client.id", "cloudevents.source"),
     *("ssl.ca.location", "ssl.certificate.location", "ssl.key.location", "ssl.endpoint.identification.algorithm"),
@@ -34,6 +35,8 @@ _PASSWORD_OPTIONS: Final = ("password", "sslpassword", "sasl.password", "ssl.key
 HARMLESS_OPTIONS: Final = {
     **dict.fromkeys(_PLAIN_OPTIONS, re.compile(r"[\w ./\\:,~@*\[\]-]*")),
     **dict.fromkeys(_PASSWORD_OPTIONS, re.compile(r"[^\0]*")),
+    # boto3 sends the access key ID and the session token from `~/.aws` to this server.
+    "endpoint": re.compile(r"https?://(?:localhost|127\.0\.0\.1)(?::\d+)?/?"),
     # With a colon, libpq loads the first part as a library.
     "sslkey": re.compile(r"[\w./-]*"),
     # Other settings make the PostgreSQL server load a library.
