@@ -3,12 +3,12 @@
 import re
 import threading
 from collections.abc import Iterator
+from pathlib import Path
 from uuid import UUID, uuid4
 
 import pytest
 from sqlalchemy import Column, Engine, Integer, LargeBinary, MetaData, String, Table, create_engine, insert, select
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
-from sqlalchemy.pool import StaticPool
 
 from pillarbox.errors import SessionTypeError
 from pillarbox.testing import assert_exactly_once_effect
@@ -31,8 +31,9 @@ other = Table(
 
 
 @pytest.fixture
-def engine() -> Iterator[Engine]:
-    engine = create_engine("sqlite://", poolclass=StaticPool, connect_args={"check_same_thread": False})
+def engine(tmp_path: Path) -> Iterator[Engine]:
+    # With a file, each thread has its own connection, so a reader's rollback cannot undo a writer's transaction.
+    engine = create_engine(f"sqlite:///{tmp_path}/payments.db")
     Base.metadata.create_all(engine)
     other.create(engine)
     yield engine
