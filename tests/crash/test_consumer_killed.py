@@ -61,8 +61,11 @@ def assert_recovers_after_kill(
             text("DELETE FROM pillarbox_inbox_consumer")
         )  # Earlier tests' kills would look like a crash loop.
     sent = [harness.message(n, key=f"k{n % 7}") for n in range(EVENTS)]
-    harness.send(*sent)
+    harness.send(*sent[:-1])
     script.run_until_killed_at(point)
+
+    # One offset commit can cover all earlier events. This event leaves the successor some work in that case too.
+    harness.send(sent[-1])
     with start_successor() as successor:
         duplicates = duplicates_of(successor)
     assert sorted(harness.effects()) == sorted(message.event_id for message in sent)
