@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 from sqlalchemy import Engine, text
-from typer.testing import CliRunner
 
 from pillarbox import (
     Event,
@@ -20,8 +19,8 @@ from pillarbox import (
 )
 from pillarbox.brokers import Rejected
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.cli.app import make_app
 from pillarbox.errors import ConfigError, DatabaseError, OperationError
+from tests.support.cli.processes import Inline
 from tests.support.consumer.deployments import make_engine
 from tests.support.outbox.shop import open_engine
 
@@ -126,12 +125,14 @@ def test_each_consumer_is_repaired_separately_and_in_order(shop: Shop) -> None:
         shop.dead_letters.show(stock)
 
 
-def test_the_command_shares_the_audit_log_and_a_stale_dead_letter_is_left_out(shop: Shop, database_url: str) -> None:
+def test_the_command_shares_the_audit_log_and_a_stale_dead_letter_is_left_out(
+    shop: Shop, database_url: str, inline: Inline
+) -> None:
     (event_id,) = shop.add("a")
     shop.reject_all()
     stale = shop.dead_letters.list()
     options = ["--database", database_url, "--table-prefix", PREFIX, "--by", "bob", "--reason", "again"]
-    assert CliRunner().invoke(make_app(), ["failures", "replay", event_id, *options]).exit_code == 0
+    assert inline.run("failures", "replay", event_id, *options).code == 0
     shop.reject_all()
     assert shop.dead_letters.discard(stale, **AUDIT) == 0
 
