@@ -742,7 +742,7 @@ def test_a_relay_is_not_ready_while_only_the_broker_of_its_tasks_is_down(
         health = relay.health()
 
     assert not health.ready
-    assert "celery:shop cannot connect" in str(health.details)
+    assert "celery:shop cannot connect" in str(health.errors)
 
 
 # The tools
