@@ -20,6 +20,7 @@ from pillarbox import (
 from pillarbox.brokers import Rejected
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.errors import ConfigError, DatabaseError, OperationError
+from tests.support.cli.fixtures import inline as inline
 from tests.support.cli.processes import Inline
 from tests.support.consumer.deployments import make_engine
 from tests.support.outbox.shop import open_engine
