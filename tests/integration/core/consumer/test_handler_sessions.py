@@ -526,7 +526,8 @@ def test_deliver_to_runs_handlers_in_the_tests_transaction(
             with pytest.raises(TimeoutError):
                 pillarbox_outbox.deliver_to(consumer)
             assert pillarbox_outbox.deliver_to(consumer).applied == 2
-            assert session.scalars(select(effect.c.note)).all() == ["order", "saw 1", "saw 2"]
+            notes = session.scalars(select(effect.c.note).order_by(effect.c.seq))
+            assert notes.all() == ["order", "saw 1", "saw 2"]
             stats = pillarbox_outbox.deliver_to(consumer, again=True)
             assert (stats.duplicates, stats.applied) == (2, 0)
             session.commit()
@@ -550,7 +551,8 @@ def test_deliver_to_async_runs_handlers_in_the_tests_transaction(
                 with pytest.raises(TimeoutError):
                     await pillarbox_outbox.deliver_to_async(consumer)
                 assert (await pillarbox_outbox.deliver_to_async(consumer)).applied == 2
-                assert (await session.scalars(select(effect.c.note))).all() == ["order", "saw 1", "saw 2"]
+                notes = await session.scalars(select(effect.c.note).order_by(effect.c.seq))
+                assert notes.all() == ["order", "saw 1", "saw 2"]
             await transaction.rollback()
 
     asyncio.run(run_test())
