@@ -10,7 +10,7 @@ from itertools import product
 from pathlib import Path
 
 import pytest
-from celery import Celery
+from celery import Celery, Signature
 from sqlalchemy import create_engine
 
 from pillarbox import install, relay_for
@@ -147,6 +147,23 @@ def test_delay_refuses_a_malformed_url_without_quoting_it(setting: str, sqlite_u
 
     engine.dispose()
     assert not PASSWORD_PARTS.search(str(refusal.value))
+
+
+def test_a_result_backends_class_is_not_taken_for_a_password(sqlite_url: str) -> None:
+    def make_signature(password: str) -> Signature:
+        backend = f"celery.backends.redis:RedisBackend+redis://:{password}@127.0.0.1:1/0"
+        app = Celery("shop", broker="redis://127.0.0.1:1", backend=backend, set_as_current=False, fixups=[])
+        return app.signature("bill")
+
+    engine = create_engine(sqlite_url)
+    install(engine)
+
+    with engine.begin() as connection:
+        assert delay(connection, make_signature("secret"))
+        with pytest.raises(InvalidUrlError):
+            delay(connection, make_signature("Zq9a/Zq9b"))
+
+    engine.dispose()
 
 
 def test_a_relay_stores_no_part_of_a_celery_password(sqlite_url: str) -> None:

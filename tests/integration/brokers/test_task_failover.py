@@ -116,6 +116,16 @@ def test_celery_uses_the_second_redis_url(harness: OutboxHarness, stack: ExitSta
     assert primary.client.llen("celery") >= 10
 
 
+def test_celerys_broker_password_applies_to_the_first_of_several_urls(
+    harness: OutboxHarness, stack: ExitStack, primary: OwnRedis
+) -> None:
+    primary.client.config_set("requirepass", "secret")
+    app = celery_app(stack, f"{primary.url};redis://127.0.0.1:{free_port()}")
+    app.conf.broker_password = "secret"
+
+    assert_all_are_sent(harness, app)
+
+
 @pytest.mark.parametrize("fault", ["refused", "frozen", "ignored", "read-only"])
 def test_celery_asks_the_second_sentinel(harness: OutboxHarness, stack: ExitStack, primary: OwnRedis, fault: str):
     if fault == "read-only":  # This Sentinel has missed a failover.
