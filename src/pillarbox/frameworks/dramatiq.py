@@ -5,11 +5,12 @@ See docs/guides/dramatiq.md.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from inspect import unwrap
-from typing import Any, Final, overload
+from typing import Any, Final, ParamSpec, overload
 
 from pillarbox.core.inbox.deduplication import Inbox
 from pillarbox.core.inbox.once import Function, OnceHandler, SessionFactory, check_function
@@ -20,6 +21,7 @@ from pillarbox.events.codec import JSON
 from pillarbox.events.destination import application_name, task_queue
 from pillarbox.events.event import Event
 from pillarbox.events.ids import storable_id
+from pillarbox.support.introspection import has_mocked_method, is_method_named, is_mock
 from pillarbox.support.process.dependencies import importing
 
 with importing("dramatiq"):
@@ -28,7 +30,10 @@ with importing("dramatiq"):
 
 __all__ = ["configure", "once", "send"]
 
+P = ParamSpec("P")
 Sendable = dramatiq.Actor[..., Any] | dramatiq.Message[Any] | dramatiq.pipeline
+
+_SEND_METHODS: Final = ("send", "send_with_options")
 
 _worker_broker: Final[ContextVar[dramatiq.Broker]] = ContextVar("pillarbox.frameworks.dramatiq")
 """The broker whose messages this worker thread processes. It may not be the global one."""
@@ -85,24 +90,33 @@ def _get_middleware(broker: dramatiq.Broker) -> _PillarboxMiddleware:
 def send(session: Target, actor: Sendable, /, *args: Any, **kwargs: Any) -> str: ...
 @overload
 def send(session: AsyncTarget, actor: Sendable, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, str]: ...
-def send(session: Target | AsyncTarget, actor: Sendable, /, *args: Any, **kwargs: Any) -> Any:
+@overload
+def send(session: Target, actor: Callable[P, dramatiq.Message[Any]], /, *args: P.args, **kwargs: P.kwargs) -> str: ...
+@overload
+def send(
+    session: AsyncTarget, actor: Callable[P, dramatiq.Message[Any]], /, *args: P.args, **kwargs: P.kwargs
+) -> Coroutine[Any, Any, str]: ...
+def send(session: Target | AsyncTarget, actor: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Store an actor call in the session's transaction. A relay sends the message after the commit.
 
     The relay sends it through the actor's own broker, which the setting ``tasks`` must name.
 
     Args:
         session: The SQLAlchemy session or connection that writes your business data. If it is async, await the call.
-        actor: An actor, a pipeline, or a message from ``actor.message_with_options()``. A message does not know its
-            broker, so it uses the global one. For another broker, pass ``pipeline([message], broker=broker)``.
-        *args: The actor's positional arguments. Omit them for a message or pipeline.
-        **kwargs: The actor's keyword arguments. Omit them for a message or pipeline.
+        actor: The method that you would call without the outbox: ``actor.send`` or ``actor.send_with_options``.
+            If a test has mocked it, the mock is called at once, and nothing is stored. You can also pass an actor,
+            a pipeline or a message. A message does not know its broker, so it uses the global one. For another
+            broker, pass ``pipeline([message], broker=broker)``.
+        *args: The positional arguments of the method or actor. Omit them for a message or pipeline.
+        **kwargs: The keyword arguments of the method or actor. Omit them for a message or pipeline.
 
     Returns:
         The message's ID.
 
     Raises:
-        InvalidEventError: ``actor`` is not an actor, a message or a pipeline (PB-010).
-        ConfigError: The message is not for an actor of the global broker (PB-001).
+        InvalidEventError: ``actor`` is not one of these methods, an actor, a message or a pipeline (PB-010).
+        ConfigError: The message is not for an actor of the global broker, or an override of the method does not
+            enqueue exactly one message (PB-001).
         UnsupportedWithDebeziumError: Debezium publishes this outbox (PB-114).
         SerializationError: Dramatiq cannot encode the arguments (PB-011).
         InvalidConsumerError: ``configure()`` has not been called (PB-041).
@@ -112,9 +126,16 @@ def send(session: Target | AsyncTarget, actor: Sendable, /, *args: Any, **kwargs
         with Session(engine) as session, session.begin():
             session.add(order)
             send(session, send_receipt, order.id)
-            send(session, send_survey.message_with_options(args=(order.id,), delay=3_600_000))
+            send(session, send_survey.send_with_options, args=(order.id,), delay=3_600_000)
     """
+    method = actor.send if isinstance(actor, dramatiq.Actor) else actor
+    owner = getattr(method, "__self__", None)
+    if is_mock(method) or has_mocked_method(owner, *_SEND_METHODS):
+        # A mock can return anything, including None.
+        return run_in_session(session, "send()", lambda _: str(getattr(method(*args, **kwargs), "message_id", "")))
+
     has_arguments = bool(args or kwargs)
+    delay = None
     if isinstance(actor, dramatiq.Actor):
         message = actor.message(*args, **kwargs)
         broker = actor.broker
@@ -124,19 +145,55 @@ def send(session: Target | AsyncTarget, actor: Sendable, /, *args: Any, **kwargs
     elif isinstance(actor, dramatiq.pipeline) and not has_arguments:
         message = actor.messages[0]
         broker = actor.broker
+    elif isinstance(owner, dramatiq.Actor) and any(is_method_named(method, name) for name in _SEND_METHODS):
+        message, delay = _capture_message(method, args, kwargs)
+        broker = owner.broker
     else:
         raise InvalidEventError(
-            "send() takes an actor and its arguments, or a message or pipeline without arguments, "
-            f"got {type(actor).__name__}.",
-            fix="Write send(session, actor, *args).",
+            "send() takes an actor or its method send or send_with_options, followed by the arguments, or a message "
+            f"or pipeline without arguments, got {getattr(actor, '__qualname__', type(actor).__name__)}.",
+            fix="Write send(session, actor.send, *args). If a test replaces the method with a function, use"
+            " unittest.mock.Mock(side_effect=function).",
         )
 
     outbox = _get_middleware(broker).outbox
     application = application_name("dramatiq", vars(broker)["pillarbox_name"])
-    event, to, available_at = _make_event(message, application)
+    event, to, available_at = _make_event(message, application, delay)
     return run_in_session(
         session, "send()", lambda sync_session: outbox.add(sync_session, event, to, available_at=available_at).id
     )
+
+
+class _CapturingBroker:
+    """A broker that collects messages and their delays instead of enqueuing them."""
+
+    def __init__(self, real_broker: dramatiq.Broker) -> None:
+        self._real_broker = real_broker
+        self.captured: list[tuple[dramatiq.Message[Any], int | None]] = []
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._real_broker, name)
+
+    def enqueue(self, message: dramatiq.Message[Any], *, delay: int | None = None) -> dramatiq.Message[Any]:
+        self.captured.append((message, delay))
+        return message
+
+
+def _capture_message(
+    method: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[dramatiq.Message[Any], int | None]:
+    """Return the message that an actor's method would enqueue, and its delay. The actor's class may override it."""
+    actor = copy.copy(method.__self__)  # Other threads may be using the original.
+    actor.broker = broker = _CapturingBroker(actor.broker)
+    method.__func__(actor, *args, **kwargs)
+
+    if len(broker.captured) != 1:
+        raise ConfigError(
+            f"{method.__qualname__}() enqueued {len(broker.captured)} messages for {actor.actor_name} instead of one,"
+            " so nothing was stored.",
+            fix="Pass the actor instead of its method: send(session, actor, *args).",
+        )
+    return broker.captured[0]
 
 
 def _get_global_broker_for(message: dramatiq.Message[Any]) -> dramatiq.Broker:
@@ -149,13 +206,16 @@ def _get_global_broker_for(message: dramatiq.Message[Any]) -> dramatiq.Broker:
     return broker
 
 
-def _make_event(message: dramatiq.Message[Any], application: str) -> OutgoingEvent:
+def _make_event(message: dramatiq.Message[Any], application: str, delay: timedelta | int | None) -> OutgoingEvent:
+    if message.options.get("delay"):
+        delay = message.options["delay"]
+        message = message.copy(options={"delay": None})
+
     available_at = None
-    if delay := message.options.get("delay"):
+    if delay:
         if not isinstance(delay, timedelta):
             delay = timedelta(milliseconds=delay)
         available_at = datetime.now(UTC) + delay
-        message = message.copy(options={"delay": None})
 
     try:
         body = message.encode()

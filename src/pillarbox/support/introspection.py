@@ -17,6 +17,23 @@ def signature_of(function: Callable[..., object]) -> inspect.Signature:
     return inspect.signature(function)
 
 
+def is_method_named(method: object, name: str) -> bool:
+    """Return True if ``method`` is its object's method of that name, also if it is decorated or from ``super()``."""
+    owner = getattr(method, "__self__", None)
+    return getattr(method, "__name__", None) == name or method == getattr(owner, name, None)
+
+
+def is_mock(value: object) -> bool:
+    """Return True for a mock from ``unittest.mock``. With ``autospec``, that can be a function, not a ``Mock``."""
+    return hasattr(value, "assert_called")
+
+
+def has_mocked_method(owner: object, *names: str) -> bool:
+    """Return True if a test has mocked one of these methods, on the object or on any of its classes."""
+    holders = (owner, *owner.__class__.__mro__)
+    return any(is_mock(getattr(holder, name, None)) for holder in holders for name in names)
+
+
 def is_called_from(*functions: Callable[..., object]) -> bool:
     """Return True if one of the functions is on the current thread's call stack. Their decorators do not count."""
     codes = [getattr(inspect.unwrap(function), "__code__", None) for function in functions]

@@ -5,16 +5,18 @@ docs/reference/celery.md lists the differences that remain.
 
 import base64
 import json
+import operator
 import re
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
+from functools import partial
 from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
-from celery import Celery, Signature, chord, group, signals
+from celery import Celery, Signature, Task, chord, group, signals
 from celery.utils.nodenames import worker_direct
 from kombu import Exchange, Queue, binding, compression, serialization
 from sqlalchemy import Engine
@@ -315,6 +317,49 @@ def test_redis_gets_the_messages_that_apply_async_sends(redis: Broker, engine: E
 
 def test_sqs_gets_the_messages_that_apply_async_sends(sqs: Broker, engine: Engine) -> None:
     compare_messages(sqs, engine)
+
+
+class TenantTask(Task):  # type: ignore[misc]
+    def delay(self, *args: object, **kwargs: object) -> Any:
+        return super().delay(*args, tenant="acme", **kwargs)
+
+
+class LockingTask(Task):  # type: ignore[misc]
+    def apply_async(self, *args: object, **options: object) -> Any:
+        raise AssertionError("send_task does not call the task's class")
+
+
+@pytest.mark.filterwarnings("ignore::celery.exceptions.CDeprecationWarning")  # a task's own queue
+def test_a_method_that_is_passed_to_delay_sends_its_usual_message(redis: Broker, engine: Engine) -> None:
+    app = redis.app
+    bill = app.tasks["bill"]
+    tenants_task = app.task(bill.run, name="tenants", base=TenantTask, shared=False)
+    app.task(bill.run, name="local", base=LockingTask, queue="urgent", priority=3, ignore_result=True, shared=False)
+    early_send_task = app.send_task  # The first call of delay() replaces this attribute.
+
+    calls: dict[str, Any] = {
+        "delay": lambda call: call(bill.delay, 7, queue="an argument"),
+        "overridden delay": lambda call: call(tenants_task.delay, 7),
+        "apply_async": lambda call: call(bill.apply_async, [7], {"a": 1}, queue="routed", countdown=0.01),
+        "apply_async with keywords": lambda call: call(bill.apply_async, kwargs={"a": 1}, task_id="order-7"),
+        "apply_async with None": lambda call: call(app.tasks["decorated"].apply_async, expires=None),
+        "send_task": lambda call: call(app.send_task, "elsewhere", [7], queue="routed", countdown=0.01),
+        "send_task with keywords": lambda call: call(early_send_task, name="routed", args=[7], link=bill.s()),
+        "send_task of a local task": lambda call: call(app.send_task, "local", [7]),
+    }
+    each_call: Any = {name: lambda call=call: call for name, call in calls.items()}
+
+    send_calls(each_call, lambda call: call(operator.call))
+    expected = group_by_call(redis.take_messages())
+    assert expected.keys() == calls.keys()
+
+    with Session(engine) as session, session.begin():
+        send_calls(each_call, lambda call: call(partial(delay, session)))
+    assert redis.take_messages() == []
+
+    run_relay(engine, app)
+    actual = group_by_call(redis.take_messages())
+    assert {name: describe(expected[name], actual.get(name)) for name in calls} == {name: [[]] for name in calls}
 
 
 def test_the_relay_declares_a_queue_object_as_a_worker_does(rabbitmq: Broker, engine: Engine) -> None:

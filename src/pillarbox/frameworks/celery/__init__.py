@@ -1,6 +1,6 @@
 """Celery integration: send a task only if its transaction commits, and commit the task's database writes only once.
 
-See docs/guides/celery.md.
+See docs/guides/celery-sqlalchemy.md.
 """
 
 from pillarbox.support.process.dependencies import importing

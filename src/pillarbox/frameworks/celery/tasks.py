@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, NamedTuple, overload
+from typing import Any, Final, NamedTuple, ParamSpec, overload
 
 from celery import Celery, Signature, Task, chunks, current_task
+from celery.result import AsyncResult
 from sqlalchemy.orm import Session, scoped_session
 
 from pillarbox.core.inbox.deduplication import Inbox
@@ -19,11 +20,15 @@ from pillarbox.errors import (
 )
 from pillarbox.frameworks.celery.callers import is_retry_or_replacement
 from pillarbox.frameworks.celery.capture import capture_events, clone_signature, walk_signatures
+from pillarbox.frameworks.celery.methods import MethodCall, find_mock, get_task_id, reaches_mock, sign_method_call
 from pillarbox.frameworks.celery.running import run_once
+
+P = ParamSpec("P")
 
 _USE_A_PLAIN_TASK: Final = (
     "Send a plain task through the outbox instead, and call this task's delay() from inside that task."
 )
+_USE_A_MOCK: Final = "If a test replaces the method with a function, use unittest.mock.Mock(side_effect=function)."
 
 
 class _AppConfig(NamedTuple):
@@ -59,10 +64,16 @@ def _get_config(app: Celery) -> _AppConfig:
 
 
 @overload
+def delay(session: Target, task: Callable[P, AsyncResult], /, *args: P.args, **kwargs: P.kwargs) -> str: ...
+@overload
+def delay(
+    session: AsyncTarget, task: Callable[P, AsyncResult], /, *args: P.args, **kwargs: P.kwargs
+) -> Coroutine[Any, Any, str]: ...
+@overload
 def delay(session: Target, task: Task | Signature, /, *args: Any, **kwargs: Any) -> str: ...
 @overload
 def delay(session: AsyncTarget, task: Task | Signature, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, str]: ...
-def delay(session: Target | AsyncTarget, task: Task | Signature, /, *args: Any, **kwargs: Any) -> Any:
+def delay(session: Target | AsyncTarget, task: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Store a task call in the session's transaction. A relay sends the task after the commit.
 
     The relay sends it through the task's own Celery application, which the setting ``tasks`` must name.
@@ -70,16 +81,17 @@ def delay(session: Target | AsyncTarget, task: Task | Signature, /, *args: Any, 
 
     Args:
         session: The SQLAlchemy session or connection that writes your business data. If it is async, await the call.
-        task: A task or a signature. Use a signature for options such as ``countdown``, and for chains, groups
-            and chords.
-        *args: The task's positional arguments.
-        **kwargs: The task's keyword arguments.
+        task: The method that you would call without the outbox: ``task.delay``, ``task.apply_async`` or
+            ``app.send_task``. If a test has mocked it, the mock is called at once, and nothing is stored.
+            You can also pass a task, a signature, a chain, a group or a chord.
+        *args: The positional arguments of the method or task.
+        **kwargs: The keyword arguments of the method or task.
 
     Returns:
         The task's ID.
 
     Raises:
-        InvalidEventError: ``task`` is not a task or a signature (PB-010).
+        InvalidEventError: ``task`` is not one of these methods, a task or a signature (PB-010).
         SerializationError: Celery cannot serialize the arguments (PB-011).
         ConfigError: The task belongs to no Celery application of yours, its class overrides ``apply_async``, or the
             application uses task protocol 1 (PB-001).
@@ -90,8 +102,12 @@ def delay(session: Target | AsyncTarget, task: Task | Signature, /, *args: Any, 
         with Session(engine) as session, session.begin():
             session.add(order)
             delay(session, send_receipt, order.id)
-            delay(session, send_survey.s(order.id).set(countdown=3600))
+            delay(session, send_survey.apply_async, [order.id], countdown=3600)
     """
+    mock = find_mock(task)
+    if mock is not None:
+        return run_in_session(session, "delay()", lambda _session: get_task_id(mock(*args, **kwargs)))
+
     signature = make_signature(task, args, kwargs)
     outbox = _get_config(signature.app).outbox
 
@@ -110,8 +126,8 @@ def delay(session: Target | AsyncTarget, task: Task | Signature, /, *args: Any, 
     return run_in_session(session, "delay()", add_to_outbox)
 
 
-def make_signature(task: Task | Signature, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Signature:
-    """Return a new signature for this call. Raise InvalidEventError (PB-010) if ``task`` is not a task or signature."""
+def make_signature(task: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Signature:
+    """Return a new signature for this call. Raise InvalidEventError (PB-010) if ``delay`` does not take ``task``."""
     if isinstance(task, Signature):
         if task.subtask_type and (args or kwargs):
             raise InvalidEventError(
@@ -122,10 +138,14 @@ def make_signature(task: Task | Signature, args: tuple[Any, ...], kwargs: dict[s
     if isinstance(task, Task):
         return task.signature(args, kwargs)
 
-    raise InvalidEventError(
-        f"delay() takes a task or a signature, got {type(task).__name__}.",
-        fix="Pass the task without calling it, or app.signature('task.name').",
-    )
+    signature = sign_method_call(task, args, kwargs)
+    if signature is None:
+        raise InvalidEventError(
+            "delay() takes a task or a signature, or the method delay, apply_async or send_task, "
+            f"got {getattr(task, '__qualname__', type(task).__name__)}.",
+            fix=f"Pass the task or its method without calling it. {_USE_A_MOCK}",
+        )
+    return signature
 
 
 def submit(
@@ -137,11 +157,13 @@ def submit(
     if is_retry_or_replacement():  # A task class calls delay() from its apply_async().
         return str(signature.apply_async().id)
 
+    is_method_call = isinstance(signature, MethodCall)
     for nested in walk_signatures(signature):
         _refuse_fallback_application(nested)
-        check_task_class(nested.app.tasks.get(nested.task))
+        if not (is_method_call and nested.is_by_name):
+            check_task_class(nested.app.tasks.get(nested.task))
 
-    if signature.app.conf.task_always_eager:
+    if signature.app.conf.task_always_eager and not is_method_call:  # `send_task` ignores this setting.
         task_id: str = signature.freeze().id
         for nested in walk_signatures(signature):
             if nested.subtask_type == "chain":
@@ -152,10 +174,11 @@ def submit(
         return task_id
 
     task_id, events = capture_events(signature)
-    if not events and not signature.subtask_type and not isinstance(signature, chunks):
+    may_be_empty = signature.subtask_type or isinstance(signature, chunks)
+    if not events and not may_be_empty and not reaches_mock(signature):
         raise ConfigError(
             f"The apply_async() of {signature.task} returned without sending the task, so nothing was stored.",
-            fix=_USE_A_PLAIN_TASK,
+            fix=f"{_USE_A_PLAIN_TASK} {_USE_A_MOCK}",
         )
 
     if events:

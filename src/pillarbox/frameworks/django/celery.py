@@ -19,6 +19,7 @@ from pillarbox.core.outbox.outbox import OutgoingEvent
 from pillarbox.errors import ConfigError, EngineMismatchError, HandlerEndedTransactionError
 from pillarbox.frameworks.celery.callers import is_outside_task_function, is_retry_or_replacement
 from pillarbox.frameworks.celery.capture import capturing, is_capturing, walk_signatures
+from pillarbox.frameworks.celery.methods import find_mock, get_task_id
 from pillarbox.frameworks.celery.running import run_once
 from pillarbox.frameworks.celery.tasks import check_task_class, make_signature, submit
 from pillarbox.frameworks.django import conf, outbox
@@ -31,7 +32,7 @@ from pillarbox.frameworks.django.transactions import (
     require_atomic,
 )
 from pillarbox.support import faultpoints
-from pillarbox.support.introspection import is_called_from, signature_of
+from pillarbox.support.introspection import has_mocked_method, is_called_from, signature_of
 
 __all__ = ["OutboxTask", "delay", "delay_using", "once"]
 
@@ -132,7 +133,7 @@ class OutboxTask(DjangoTask):  # type: ignore[misc]
 
     def _joins_open_transaction(self, options: dict[str, Any]) -> bool:
         # A test that mocks one of these methods expects the call after the commit, and none after a rollback.
-        is_mocked = any(hasattr(send, "assert_called") for send in (self.delay, self.apply_async, super().apply_async))
+        is_mocked = has_mocked_method(self, "delay", "apply_async")
         if is_mocked or _runs_without_broker(self.app) or _must_send_directly(self, options):
             return False
 
@@ -215,9 +216,10 @@ def delay(task: Any, /, *args: Any, **kwargs: Any) -> str:
     The task is sent only if the transaction commits. A relay then sends it through the task's own Celery application.
 
     Args:
-        task: A task, a signature with options, or a chain.
-        *args: The task's positional arguments.
-        **kwargs: The task's keyword arguments.
+        task: A task, a signature or a chain, or the method ``task.delay``, ``task.apply_async`` or ``app.send_task``.
+            If a test has mocked the method, the mock is called at once, and nothing is stored.
+        *args: The positional arguments of the task or method.
+        **kwargs: The keyword arguments of the task or method.
 
     Returns:
         The task's ID.
@@ -243,9 +245,9 @@ def delay_using(using: conf.Using, task: Any, /, *args: Any, **kwargs: Any) -> s
 
     Args:
         using: A database alias. You can also pass a model or instance, and Django's routers choose its database.
-        task: A task, a signature with options, or a chain.
-        *args: The task's positional arguments.
-        **kwargs: The task's keyword arguments.
+        task: A task, a signature, a chain or a method, as for `delay`.
+        *args: The positional arguments of the task or method.
+        **kwargs: The keyword arguments of the task or method.
 
     Returns:
         The task's ID.
@@ -260,6 +262,10 @@ def delay_using(using: conf.Using, task: Any, /, *args: Any, **kwargs: Any) -> s
                 delay_using("billing", send_invoice, invoice.pk)
     """
     db = require_atomic(using, "delay()")
+    mock = find_mock(task)
+    if mock is not None:
+        return get_task_id(mock(*args, **kwargs))
+
     signature = make_signature(task, args, kwargs)
     for nested in walk_signatures(signature):
         _check_application_name(nested.app)

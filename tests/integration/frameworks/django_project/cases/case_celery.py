@@ -1,6 +1,7 @@
 """``delay`` and ``@once`` in Django's transactions."""
 
 from contextlib import suppress
+from unittest.mock import patch
 
 import pytest
 from case_tasks import app, reserve
@@ -31,6 +32,15 @@ class Tasks(TestCase):
                 raise KeyError
         event = events.one(reserve.name)
         assert (str(event.id), event.payload[0]) == (task_id, [1])
+
+    def test_a_method_is_stored_unless_it_is_mocked(self):
+        with captured_events() as events, atomic():
+            with patch.object(app, "send_task") as mock:
+                delay(app.send_task, "mail.send", [1])
+            delay(app.send_task, "mail.send", [2])
+
+        mock.assert_called_once_with("mail.send", [1])
+        assert events.one("mail.send").payload[0] == [2]
 
     def test_invalid_calls_are_refused(self):
         with pytest.raises(PillarboxError, match=r"PB-020.*delay\(\) is outside"):
