@@ -6,7 +6,7 @@ servers' defaults. The binary log is on, in row format, as replication and CDC r
 
 import shutil
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
@@ -51,6 +51,7 @@ class MySQL:
     port_offset: int
     mariadb: bool = False
     options: Sequence[str] = ()
+    environment: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def needs(self) -> Sequence[Package]:
@@ -103,7 +104,7 @@ class MySQL:
                     f"--init-file={init_file}",
                 ],
                 user=owner,
-                env=binaries.environment,
+                env={**binaries.environment, **self.environment},
             )
         self.process.wait(self._is_ready, seconds=60)
 

@@ -50,9 +50,13 @@ class OwnMySQL:
         self._server: MySQL = replace(template, layout=layout, options=(*template.options, *extra_options, *options))
         self.url = self._server.settings()[template.variable]
 
-    def start(self) -> None:
-        """Start the server and wait until it is ready."""
-        self._server.start()
+    def start(self, **environment: str) -> None:
+        """Start the server with these environment variables, and wait until it is ready."""
+        replace(self._server, environment=environment).start()
+
+    def stop(self) -> None:
+        """Shut the server down cleanly."""
+        self._server.end()
 
     def kill(self) -> None:
         self._server.process.kill()

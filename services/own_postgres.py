@@ -78,6 +78,12 @@ class OwnPostgres:
             assert time.monotonic() < deadline, (self._folder / "log").read_text()[-2_000:]
             time.sleep(0.05)
 
+    def stop(self) -> None:
+        """Shut the server down cleanly, without waiting for its clients to disconnect."""
+        assert self._process is not None
+        self._process.send_signal(signal.SIGINT)
+        self._process.wait(120)
+
     def kill(self) -> None:
         """Simulate a crash with SIGQUIT. The server exits without a checkpoint, and recovers at its next start."""
         assert self._process is not None

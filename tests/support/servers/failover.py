@@ -72,3 +72,16 @@ def mysql_failover(primary: OwnMySQL, replica: OwnMySQL) -> Iterator[Failover]:
     replica.execute("STOP REPLICA", "RESET REPLICA ALL", get_reset_statement(), follow, "START REPLICA")
     with closing(Failover(primary.url, replica.url, lambda: replica.execute("STOP REPLICA"))) as failover:
         yield failover
+
+
+@contextmanager
+def mariadb_failover(primary: OwnMySQL, replica: OwnMySQL) -> Iterator[Failover]:
+    """Replicate from now on, between two new servers."""
+    follow = f"""
+        CHANGE MASTER TO MASTER_HOST='127.0.0.1', MASTER_PORT={make_url(primary.url).port},
+            MASTER_USER='pillarbox', MASTER_PASSWORD='pillarbox', MASTER_SSL=0, MASTER_USE_GTID=slave_pos
+    """
+    primary.execute("RESET MASTER")
+    replica.execute("RESET MASTER", follow, "START REPLICA")
+    with closing(Failover(primary.url, replica.url, lambda: replica.execute("STOP REPLICA"))) as failover:
+        yield failover

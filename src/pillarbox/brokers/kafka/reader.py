@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 
 from confluent_kafka import KafkaError, KafkaException, Message, TopicPartition
 from confluent_kafka.admin import ConfigResource  # type: ignore[attr-defined]
@@ -161,6 +161,15 @@ class KafkaReader:
             raise BrokerUnavailableError(f"Kafka at {self._clients.url.redacted}: {reason}.") from error
 
 
+class WholeRecord(NamedTuple):
+    """A record with its contents. ``stored`` has its event ID and its position."""
+
+    stored: StoredRecord
+    key: str | None
+    headers: Mapping[str, str]
+    payload: bytes
+
+
 class KafkaTopicReader(KafkaReader):
     """Implements `pillarbox.brokers.TopicReader` for Kafka."""
 
@@ -201,12 +210,24 @@ class KafkaTopicReader(KafkaReader):
     def read(self, topic: str, offsets: Mapping[int, range]) -> Iterator[Sequence[StoredRecord]]:
         with self._connected() as consumer:
             for batch in read_ranges(consumer, topic, offsets, timeout=self._timeout):
-                yield [_to_stored_record(message) for message in batch]
+                yield [_to_stored_record(message, text_headers(message)) for message in batch]
+
+    def read_whole(self, topic: str, offsets: Mapping[int, range]) -> Iterator[Sequence[WholeRecord]]:
+        """Read like `read`, and keep each record's key, headers and payload."""
+        with self._connected() as consumer:
+            for batch in read_ranges(consumer, topic, offsets, timeout=self._timeout):
+                yield [_to_whole_record(message) for message in batch]
 
 
-def _to_stored_record(message: Message) -> StoredRecord:
+def _to_whole_record(message: Message) -> WholeRecord:
+    headers = text_headers(message)
+    stored = _to_stored_record(message, headers)
+    return WholeRecord(stored, key=text_key(message), headers=headers, payload=message.value() or b"")
+
+
+def _to_stored_record(message: Message, headers: Mapping[str, str]) -> StoredRecord:
     partition = cast("int", message.partition())
     offset = cast("int", message.offset())
-    event_id = read_event_id(text_headers(message))
+    event_id = read_event_id(headers)
     _, timestamp_ms = message.timestamp()
     return StoredRecord(event_id, partition, offset, timestamp_ms / 1_000)

@@ -7,11 +7,11 @@ and marks them as published in the outbox.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from pillarbox.ops.debezium.connect import ConnectorState
-from pillarbox.ops.debezium.databases import ConnectorLog, Offset
+from pillarbox.ops.debezium.databases import ConnectorLog, Offset, parse_offset
 from pillarbox.ops.debezium.receipts import SkippedEvents
 from pillarbox.support.text.wording import counted
 
@@ -27,7 +27,8 @@ _SNAPSHOT_FIX: Final = (
 )
 _SKIP_CAUSES: Final = (
     "Debezium skips events of a MySQL or MariaDB session whose binlog_format is not ROW or whose sql_log_bin is 0, and"
-    " events that were written while a PostgreSQL publication lacked the table or had a row filter."
+    " events that were written while a PostgreSQL publication lacked the table or had a row filter. On MySQL and"
+    " MariaDB, it can also alter events after a change to the event table that it could not parse."
 )
 _GLOBAL_LOCK_FIX: Final = (
     "The snapshot did not get the global read lock. Check that the user has the RELOAD privilege, and run `pillarbox"
@@ -42,6 +43,17 @@ _FIXES_BY_ERROR_TEXT: Final = {
     "RELOAD": _GLOBAL_LOCK_FIX,
     "no longer available on the server": _SNAPSHOT_FIX,
     "history topic is missing": _SNAPSHOT_FIX,
+    # Debezium has skipped a statement that changed the event table.
+    "internal schema size": _SNAPSHOT_FIX,
+    "whose schema isn't known": _SNAPSHOT_FIX,
+    'because "table" is null': (
+        "Debezium could not parse the definition of the event table, which the worker's log shows. Undo your changes to"
+        f" that table. {_REGISTER_FIX}"
+    ),
+    "ColumnType.byCode": (
+        "A table on this server has a column whose type Debezium cannot read, such as a COMPRESSED one on MariaDB."
+        f" Change that column, or use a relay. {_SNAPSHOT_FIX}"
+    ),
     "same server_uuid/server_id": "Another replica has the same ID. Register with --set database.server.id=NUMBER.",
     "RecordTooLargeException": f"A large event blocks all others. Raise its topic's max.message.bytes. {_REGISTER_FIX}",
 }
@@ -109,6 +121,21 @@ def find_problems(status: ConnectorStatus) -> list[Problem]:
         problems.append(describe_skipped(status.skipped))
 
     return sorted(problems, key=lambda problem: not problem.fatal)
+
+
+def should_restart(status: ConnectorStatus) -> bool:
+    """Return True if the connector has failed, and can safely continue from its offset.
+
+    A restart must not override an operator, or hide another problem. For example, it would replace a lost replication
+    slot. Without an offset, it would take a snapshot, which can block all writes on the server.
+    """
+    if status.state is None or status.state.connector in ("PAUSED", "STOPPED"):
+        return False
+    if parse_offset(status.offset) is None:
+        return False
+
+    problems = find_problems(replace(status, skipped=None))  # Later events must be published despite skipped ones.
+    return [problem.cause for problem in problems if problem.fatal] == ["task-failed"]
 
 
 def describe_failure(failure: str) -> Problem:

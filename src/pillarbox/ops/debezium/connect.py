@@ -37,6 +37,7 @@ PLUGIN_CLASS: Final = "pillarbox.RelayHeaders"
 PLUGIN_SOURCE: Final = Path(__file__).with_name("RelayHeaders.java")
 
 _POLL_INTERVAL: Final = 0.1
+_RESTART_TIMEOUT: Final = 30.0  # seconds for a worker to begin a restart
 _SERVICE_FILE: Final = "META-INF/services/org.apache.kafka.connect.transforms.Transformation"
 _BUILD_FIX: Final = "Install JDK 17 or newer, and pass the directory with Kafka's connect-api and jackson-core jars."
 
@@ -224,6 +225,21 @@ class Connector:
         """Resume the connector and wait until its task is running."""
         self.resume()
         self._wait_until(self.is_running, "start")
+
+    def restart_after(self, failed: ConnectorState) -> None:
+        """Restart the parts that have failed, and wait until the task has started or has failed again.
+
+        Unlike `stop` and `resume`, this cannot undo an operator's pause, or leave the connector stopped.
+        """
+        self._call("POST", "/restart?includeTasks=true&onlyFailed=true")
+
+        # The restart is asynchronous, so the old failure is still reported at first. If the state never changes,
+        # the task has failed in the same way between two requests.
+        deadline = time.monotonic() + _RESTART_TIMEOUT
+        while self.state() == failed and time.monotonic() < deadline:
+            time.sleep(_POLL_INTERVAL)
+
+        self._wait_until(self._has_started_or_failed, "start")
 
     def is_running(self) -> bool:
         """Return True if the task is running. Raise ConnectorFailedError (PB-113) if it has failed."""

@@ -13,7 +13,6 @@ from typing import Final
 
 from sqlalchemy import Connection, Engine
 
-from pillarbox.brokers.consuming import TopicReader
 from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.core.relay.sql.debezium import IS_UNCONFIRMED, read_connector, use_connector, use_relays
 from pillarbox.db import clock
@@ -44,6 +43,7 @@ from pillarbox.ops.debezium.connect import PLUGIN_CLASS, ConnectClient, Connecto
 from pillarbox.ops.debezium.databases import CapturedTable, ConnectorLog, Offset, parse_offset
 from pillarbox.ops.debezium.mysql import Mariadb, Mysql
 from pillarbox.ops.debezium.postgres import Postgres
+from pillarbox.ops.debezium.receipts import RecordReader
 from pillarbox.ops.debezium.settings import ConnectorOptions, connector_name, connector_settings, required_settings
 from pillarbox.support.text.logs import get_logger
 
@@ -51,6 +51,8 @@ _log = get_logger("pillarbox.debezium")
 
 SWITCH_TIMEOUT: Final = 60.0
 """Seconds for which a switch to Debezium or back waits for open transactions and locks."""
+
+_PROGRESS_INTERVAL: Final = "Kafka Connect reports that once a minute by default"
 
 _KINDS: Final = {"PostgreSQL": Postgres(), "MySQL": Mysql(), "MariaDB": Mariadb()}
 
@@ -126,11 +128,12 @@ class ConnectorManager:
             broker: The Kafka cluster.
             options: Options for the connector's configuration.
             snapshot: Discard the connector's offset, and start with all events that have no receipt.
-            timeout: Seconds to wait for the end of the snapshot. With None, the caller must verify the snapshot.
+            timeout: Seconds to wait for the end of the snapshot, or for a restarted connector to catch up. With None,
+                the caller must verify that.
 
         Raises:
             ConfigError: An override could alter or lose records (PB-001).
-            ConnectorFailedError: The connector has failed, or its snapshot has not finished in time (PB-113).
+            ConnectorFailedError: The connector has failed, or ``timeout`` has passed (PB-113).
             LogMisconfiguredError: The server's log cannot be read (PB-101).
             LogPositionLostError: The connector's position is lost, and ``snapshot`` is False (PB-102).
             MigrationLockedError: A transaction stayed open for too long (PB-009).
@@ -163,9 +166,20 @@ class ConnectorManager:
         if needs_snapshot:
             self._start_with_snapshot(is_switch=is_switch, timeout=timeout)
         else:
-            _log.info("waiting for the connector %s to restart", self.name)
-            self.connector.stop()
-            self.connector.start()
+            self._restart_from_offset(timeout)
+
+    def _restart_from_offset(self, timeout: float | None) -> None:
+        """Restart the connector, and wait until it has passed every position at which it may have failed before.
+
+        The task is RUNNING before it reads the log. An earlier failure may be unknown, because a stop erases it.
+        """
+        _log.info("waiting for the connector %s to restart", self.name)
+        self.connector.stop()
+        self.connector.start()
+
+        if timeout is not None:
+            _log.info("waiting up to %g s for it to catch up; %s", timeout, _PROGRESS_INTERVAL)
+            self._wait_for_offset(self._read_end_offset(), timeout)
 
     def _start_with_snapshot(self, *, is_switch: bool, timeout: float | None) -> None:
         try:
@@ -200,10 +214,7 @@ class ConnectorManager:
         The task is RUNNING even before its snapshot begins. The loop does not query the database, where the snapshot's
         lock can block reads too.
         """
-        _log.info(
-            "waiting up to %g s for the snapshot to finish; Kafka Connect reports that once a minute by default",
-            timeout,
-        )
+        _log.info("waiting up to %g s for the snapshot to finish; %s", timeout, _PROGRESS_INTERVAL)
         deadline = time.monotonic() + timeout
         while parse_offset(self.connector.offset()) is None:
             self._check_snapshot_can_finish()
@@ -306,7 +317,7 @@ class ConnectorManager:
 
         return self._run_in_autocommit(read_status)
 
-    def check(self, status: ConnectorStatus, reader: TopicReader) -> list[Problem]:
+    def check(self, status: ConnectorStatus, reader: RecordReader) -> list[Problem]:
         """Return the problems, fatal ones first. If none is fatal, also look for the newest events in Kafka."""
         problems = checks.find_problems(status)
         if not any(problem.fatal for problem in problems):
@@ -315,8 +326,10 @@ class ConnectorManager:
                 problems.append(checks.describe_overdue(missing))
         return problems
 
-    def confirm(self, reader: TopicReader, timeout: float) -> int:
+    def confirm(self, reader: RecordReader, timeout: float) -> int:
         """Wait for the connector to read all events committed so far. Write a receipt for each event found in Kafka.
+
+        A task that has failed is restarted first, but only once in each call.
 
         Returns:
             The number of new receipts.
@@ -325,6 +338,7 @@ class ConnectorManager:
             ConnectorFailedError: The connector has a fatal problem, or has not caught up within ``timeout`` seconds.
             EventsSkippedError: Some events are not in Kafka. Receipts were written for the others (PB-135).
         """
+        self._restart_failed_task()
         self._read_offset_or_fail()  # Fail early if the connector has a fatal problem.
         highest_id = self._transactions.read(read_highest_id)
         written = self._catch_up_and_write_receipts(reader, timeout)
@@ -347,7 +361,14 @@ class ConnectorManager:
         self._delete_connector()
         switch_to_relays(self._engine, self.name)
 
-    def _catch_up_and_write_receipts(self, reader: TopicReader, timeout: float) -> int:
+    def _restart_failed_task(self) -> None:
+        """Restart a task that has failed. Debezium 3.6 retries no error of MySQL, not even after a server restart."""
+        status = self.status()
+        if status.state is not None and checks.should_restart(status):
+            _log.warning("restarting the connector %s, because it has failed: %s", self.name, status.state.failure)
+            self.connector.restart_after(status.state)
+
+    def _catch_up_and_write_receipts(self, reader: RecordReader, timeout: float) -> int:
         self._wait_for_offset(self._read_end_offset(), timeout)
         return receipts.write_receipts(self._transactions, reader)
 

@@ -59,6 +59,7 @@ _UNSAFE_WITHOUT_LOCK: Final = (
 class Mysql(DatabaseKind):
     connector_class = "io.debezium.connector.mysql.MySqlConnector"
     location_query = "SELECT DATABASE(), DATABASE()"
+    time_zone_setting = "database.connectionTimeZone"
 
     def source_settings(self, name: str, table: CapturedTable, url: URL, bootstrap: str) -> dict[str, str]:
         return {
@@ -72,6 +73,11 @@ class Mysql(DatabaseKind):
             "schema.history.internal.kafka.topic": f"{name}.history",
             "schema.history.internal.store.only.captured.tables.ddl": "true",
             "schema.history.internal.store.only.captured.databases.ddl": "true",
+            # Debezium parses the statements for all tables of the server, and does not know all of their syntax.
+            # If it skips one for the event table, `confirm` notices the effects (see ``contents.py``).
+            "schema.history.internal.skip.unparseable.ddl": "true",
+            # The driver rejects some names of the host's time zone, such as CEST. No column depends on the zone.
+            self.time_zone_setting: "UTC",
         }
 
     def locking_settings(self, overrides: Mapping[str, str]) -> dict[str, str]:
@@ -107,6 +113,11 @@ class Mysql(DatabaseKind):
         position = offset["pos"]
         file_sizes = {log_name: size for log_name, size, *_ in fetch(connection, "SHOW BINARY LOGS")}
         if file_sizes.get(file, -1) < position:
+            # After a switchover, the offset names the old server's file until the connector has reconnected.
+            gtids = offset.get("gtids")
+            if gtids and self._can_continue_after(connection, gtids, oldest_file=min(file_sizes)):
+                return ConnectorLog()
+
             return ConnectorLog(f"The server no longer has {file}:{position}. Its oldest file is {min(file_sizes)}.")
 
         unread_sizes = (size for name, size in file_sizes.items() if to_offset(name, 0) >= to_offset(file, 0))
@@ -169,6 +180,14 @@ class Mysql(DatabaseKind):
         file, size, _, _ = _read_binlog_status(connection)
         return to_offset(file, size)
 
+    def _can_continue_after(self, connection: Connection, gtids: str, oldest_file: str) -> bool:
+        """Return True if the server has executed the transactions in ``gtids``, and its log still has all others."""
+        sql = (
+            "SELECT @@GLOBAL.gtid_mode = 'ON'"
+            " AND GTID_SUBSET(%s, @@GLOBAL.gtid_executed) AND GTID_SUBSET(@@GLOBAL.gtid_purged, %s)"
+        )
+        return bool(fetch_value(connection, sql, (gtids, gtids)))
+
     def _translate_tls_mode(self, mode: str) -> str | None:
         return MYSQL_MODES[mode].lower()
 
@@ -181,12 +200,36 @@ class Mysql(DatabaseKind):
 
 class Mariadb(Mysql):
     connector_class = "io.debezium.connector.mariadb.MariaDbConnector"
+    time_zone_setting = "database.timezone"
+
+    def _can_continue_after(self, connection: Connection, gtids: str, oldest_file: str) -> bool:
+        [(start, end)] = fetch(connection, "SELECT BINLOG_GTID_POS(%s, 4), @@GLOBAL.gtid_binlog_pos", (oldest_file,))
+        return start is not None and _has_reached(gtids, start) and _has_reached(end, gtids)
 
     def _translate_tls_mode(self, mode: str) -> str | None:
         return {"disable": "disable", "require": "trust", "verify-ca": mode, "verify-full": mode}.get(mode)
 
     def _no_lock_settings(self) -> dict[str, str]:
         return {}  # On MariaDB, only the snapshot of an idle outbox may omit the lock.
+
+
+def _has_reached(position: str, target: str) -> bool:
+    """Compare two lists of MariaDB's GTIDs, which have the form domain-server-sequence.
+
+    >>> _has_reached("0-1-9,0-2-10,1-1-3", "0-2-10"), _has_reached("0-2-10", "0-2-10,1-1-3")
+    (True, False)
+    """
+    reached = _read_sequences(position)
+    return all(reached.get(domain, 0) >= sequence for domain, sequence in _read_sequences(target).items())
+
+
+def _read_sequences(gtids: str) -> dict[int, int]:
+    """Return the highest sequence number of each domain."""
+    sequences: dict[int, int] = {}
+    for gtid in filter(None, gtids.split(",")):
+        domain, _server, sequence = map(int, gtid.split("-"))
+        sequences[domain] = max(sequence, sequences.get(domain, 0))
+    return sequences
 
 
 def _schema_history_tls_settings(broker: ResolvedBroker, overrides: Mapping[str, str]) -> dict[str, str]:

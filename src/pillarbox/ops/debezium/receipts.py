@@ -7,16 +7,15 @@ transaction log or that it cannot decode. The receipt replaces the ready row, as
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from sqlalchemy import Connection
 
-from pillarbox.brokers.consuming import StoredRecord, TopicReader
 from pillarbox.core.relay.sql.debezium import IS_UNCONFIRMED, insert_receipts, lock_connector
 from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
@@ -24,6 +23,14 @@ from pillarbox.db.queries import incidents
 from pillarbox.db.queries.event_rows import read_highest_id, read_partition_count
 from pillarbox.db.raw_sql import chunked, fetch
 from pillarbox.errors import SourceMissingError
+from pillarbox.ops.debezium.contents import find_differences, read_contents
+from pillarbox.support.text.logs import get_logger
+from pillarbox.support.text.wording import counted
+
+if TYPE_CHECKING:
+    from pillarbox.brokers.kafka.reader import WholeRecord
+
+_log = get_logger("pillarbox.debezium")
 
 CLOCK_SKEW: Final = timedelta(minutes=2)
 """Topics are searched by time. The clock of a Kafka Connect worker may be behind the database's clock by this much."""
@@ -32,6 +39,16 @@ MAX_MISSING: Final = 10_000
 """How many of the events that Kafka does not have are listed at once."""
 
 _PAGE_SIZE: Final = 2_000
+
+
+class RecordReader(Protocol):
+    """The methods of `KafkaTopicReader` that the commands use. Only some of the commands need the ``kafka`` extra."""
+
+    def offsets(self, topic: str, since: datetime | None = None) -> dict[int, range]: ...
+
+    def read_whole(self, topic: str, offsets: Mapping[int, range]) -> Iterator[Sequence[WholeRecord]]: ...
+
+    def close(self) -> None: ...
 
 
 class UnconfirmedEvent(NamedTuple):
@@ -52,12 +69,49 @@ class SkippedEvents:
     last_id: int
 
 
-def write_receipts(transactions: Transactions, reader: TopicReader) -> int:
+def write_receipts(transactions: Transactions, reader: RecordReader) -> int:
     """Replace the ready row of each event that is in Kafka with a receipt. Return the number of new receipts."""
     written = 0
     for topic, records in _read_topics(reader, _iterate_unconfirmed(transactions)):
-        written += transactions.write(partial(insert_receipts, topic=topic, records=records))
+        intact = transactions.read(partial(_drop_altered, topic=topic, records=records))
+        stored = [record.stored for record in intact]
+        written += transactions.write(partial(insert_receipts, topic=topic, records=stored))
     return written
+
+
+def _drop_altered(connection: Connection, topic: str, records: Sequence[WholeRecord]) -> Sequence[WholeRecord]:
+    """Return the records that prove that their events were published, and warn about those that differ from them."""
+    if connection.dialect.name == "postgresql":
+        return records  # Its log describes the table's columns, so Debezium cannot mistake one for another.
+
+    events = read_contents(connection, records)
+    intact = []
+    altered = []
+    for record in records:
+        event = events.get(record.stored.event_id)
+        if event is None:
+            continue
+
+        differences = find_differences(record, event)
+        if differences:
+            altered.append((record.stored, differences))
+        else:
+            intact.append(record)
+
+    if altered:
+        example, differences = altered[0]
+        _log.warning(
+            "ignoring %s in the topic %s with other contents than in the outbox; for example, event %s"
+            " (partition %d, offset %d) differs in: %s",
+            counted(len(altered), "record"),
+            topic,
+            example.event_id,
+            example.partition,
+            example.offset,
+            ", ".join(differences),
+        )
+
+    return intact
 
 
 def list_unconfirmed(transactions: Transactions, highest_id: int) -> set[int]:
@@ -94,12 +148,12 @@ def sample_overdue_events(connection: Connection, seconds: float) -> list[Unconf
     return _read_unconfirmed(connection, f"e.id BETWEEN {first:d} AND {last:d}")
 
 
-def find_missing_in_kafka(reader: TopicReader, events: Sequence[UnconfirmedEvent]) -> list[str]:
+def find_missing_in_kafka(reader: RecordReader, events: Sequence[UnconfirmedEvent]) -> list[str]:
     """Return the IDs of the events that are not in their topics. This changes nothing."""
     missing = dict.fromkeys((event.topic, event.event_id) for event in events)
     for topic, records in _read_topics(reader, events):
         for record in records:
-            missing.pop((topic, record.event_id), None)
+            missing.pop((topic, record.stored.event_id), None)
         if not missing:
             break
 
@@ -144,8 +198,8 @@ def _read_unconfirmed(connection: Connection, condition: str) -> list[Unconfirme
 
 
 def _read_topics(
-    reader: TopicReader, events: Iterable[UnconfirmedEvent]
-) -> Iterator[tuple[str, Sequence[StoredRecord]]]:
+    reader: RecordReader, events: Iterable[UnconfirmedEvent]
+) -> Iterator[tuple[str, Sequence[WholeRecord]]]:
     """Read each topic of these events, from the time of its oldest event to its end."""
     oldest: dict[str, datetime] = {}
     for event in events:
@@ -158,5 +212,5 @@ def _read_topics(
             offsets = {}  # The caller reports all events of this topic as missing.
 
         if offsets:
-            for records in reader.read(topic, offsets):
+            for records in reader.read_whole(topic, offsets):
                 yield topic, records

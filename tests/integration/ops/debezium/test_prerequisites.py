@@ -141,6 +141,38 @@ def test_a_database_that_is_excluded_from_the_binary_log_is_refused(
         check_server(server.url)
 
 
+@pytest.mark.matrix("each_case_and_database")
+@pytest.mark.parametrize("database_name", ["mysql", "mariadb"], indirect=True)
+def test_another_servers_offset_is_lost_only_if_its_gtids_are_unknown_or_later_ones_are_purged(
+    database_url: str, database_name: str
+) -> None:
+    def read_gtids() -> str:
+        variable = "gtid_executed" if database_name == "mysql" else "gtid_binlog_pos"
+        return str(harness.sql(f"SELECT @@GLOBAL.{variable}")[0][0])
+
+    def is_lost(**gtids: str) -> bool:
+        with harness.engine.connect() as connection:
+            offset = {"file": "old-primary.000007", "pos": 4, **gtids}
+            return bool(locate_table(connection).kind.inspect_log(connection, "shop", offset).lost)
+
+    def purge_log() -> bool:  # MariaDB keeps a file until its transactions are on disk.
+        harness.sql("FLUSH BINARY LOGS")
+        harness.sql(f"PURGE BINARY LOGS TO '{harness.sql('SHOW BINARY LOGS')[-1][0]}'")
+        return len(harness.sql("SHOW BINARY LOGS")) == 1
+
+    with open_outbox_harness(database_url) as harness:
+        before_the_event = read_gtids()
+        harness.add()
+        assert not is_lost(gtids=before_the_event)
+        assert is_lost()
+        assert is_lost(gtids=f"{before_the_event}000")
+
+        after_the_event = read_gtids()
+        wait_until(purge_log, interval=0.3)
+        assert is_lost(gtids=before_the_event)
+        assert not is_lost(gtids=after_the_event)
+
+
 def assert_overrides_are_refused(inline: Inline, url: str, *overrides: str, reason: str) -> None:
     options = ["--database", url, "--broker", "kafka://127.0.0.1:9", *(f"--set={each}" for each in overrides)]
     assert inline.run("init", "--database", url).code == 0

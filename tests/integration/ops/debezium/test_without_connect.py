@@ -49,6 +49,7 @@ pytestmark = [
     pytest.mark.matrix("each_case"),
 ]
 EVENT = Event({}, type="t")
+OCCURRED_AT = "2026-03-29T02:30:00.000000Z"
 
 
 @pytest.fixture
@@ -202,6 +203,44 @@ def test_status_reports_events_that_nobody_confirms(database_url: str) -> None:
         assert (causes_after(6), causes_after(16)) == ([], ["debezium-unconfirmed"])
 
 
+def add_event(engine: Engine, topic: str) -> str:
+    event = Event({}, type="t", key="größe", occurred_at=datetime.fromisoformat(OCCURRED_AT))
+    with engine.begin() as connection:
+        return str(Outbox().add(connection, event, topic).id)
+
+
+def produce(producer: Producer, topic: str, event_id: str, payload: bytes = b"{}") -> None:
+    """Produce the record of an event from `add_event`."""
+    headers = {"eventType": "t", "schemaVersion": "1", "occurredAt": OCCURRED_AT, "contentType": "application/json"}
+    producer.produce(topic, payload, key="größe", headers={"id": event_id, **headers})
+
+
+@pytest.mark.matrix("each_case_and_database")
+def test_on_mysql_a_record_that_differs_from_its_event_gets_no_receipt(
+    engine: Engine, kafka_url: str, make_topic: MakeTopic, caplog: pytest.LogCaptureFixture
+) -> None:
+    topic, tables = make_topic(1), Transactions(engine)
+    producer = Producer({"bootstrap.servers": bootstrap_of(kafka_url)})
+    switch_to_debezium(engine)
+    event_id = add_event(engine, topic)
+
+    receipts = []
+    with closing(KafkaTopicReader(kafka_url, timeout=60)) as topic_reader:
+        for payload in (b"[]", b"{}"):
+            produce(producer, topic, event_id, payload)
+            assert producer.flush(60) == 0
+            receipts.append(write_receipts(tables, topic_reader))
+
+    with engine.connect() as connection:
+        offset = connection.exec_driver_sql("SELECT broker_offset FROM pillarbox_receipt").scalar_one()
+
+    if engine.name == "postgresql":
+        assert (receipts, offset) == ([1, 0], 0)
+    else:
+        assert (receipts, offset) == ([0, 1], 1)
+        assert f"{event_id} (partition 0, offset 0) differs in: payload" in caplog.text
+
+
 def test_only_events_that_are_in_kafka_get_a_receipt_and_the_others_stay_recoverable(
     engine: Engine, database_url: str, kafka_url: str, make_topic: MakeTopic, inline: Inline
 ) -> None:
@@ -210,7 +249,7 @@ def test_only_events_that_are_in_kafka_get_a_receipt_and_the_others_stay_recover
 
     def publish(to: str, *event_ids: str) -> None:
         for event_id in event_ids:
-            producer.produce(to, b"", headers={"id": event_id})
+            produce(producer, to, event_id)
         assert producer.flush(60) == 0
 
     def column(sql: str) -> list[object]:
@@ -221,12 +260,9 @@ def test_only_events_that_are_in_kafka_get_a_receipt_and_the_others_stay_recover
             finding["cause"] for finding in inline.run("status", "--database", database_url, "--json").json["findings"]
         ]
 
-    with engine.begin() as connection:
-        added = [Outbox().add(connection, EVENT, topic)]
+    first = add_event(engine, topic)
     switch_to_debezium(engine)
-    with engine.begin() as connection:
-        added += Outbox().add_all(connection, [EVENT] * 3, topic)
-    first, skipped, third, newest = (str(event.id) for event in added)
+    skipped, third, newest = (add_event(engine, topic) for _ in range(3))
     publish(topic, first, "☃\x00", third, third)
     publish(other_topic, skipped)
 

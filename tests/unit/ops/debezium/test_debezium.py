@@ -1,20 +1,51 @@
 """Debezium's record format and offsets, and the problems derived from a connector's status."""
 
+import zlib
 from dataclasses import replace
+from datetime import datetime
 from typing import Any
 
 import pytest
 
+from pillarbox.brokers.consuming import StoredRecord
+from pillarbox.brokers.kafka.reader import WholeRecord
 from pillarbox.errors import DeserializationError, InvalidUrlError
 from pillarbox.events.message import ID, PACKED, from_wire, to_headers
-from pillarbox.ops.debezium.checks import ConnectorStatus, find_problems
+from pillarbox.ops.debezium.checks import ConnectorStatus, find_problems, should_restart
 from pillarbox.ops.debezium.connect import ConnectorState
+from pillarbox.ops.debezium.contents import EventContents, find_differences
 from pillarbox.ops.debezium.databases import ConnectorLog, parse_offset
+from pillarbox.ops.debezium.receipts import SkippedEvents
 from pillarbox.ops.debezium.settings import RECORD_FORMAT, bootstrap_servers
 from pillarbox_lab.conformance.consumer_harness import make_message
 
 HEALTHY = ConnectorStatus("shop", True, ConnectorState("RUNNING", "RUNNING"), None, ConnectorLog(), 0, {}, False, "")
+FAILED = replace(
+    HEALTHY, state=ConnectorState("RUNNING", "FAILED", failure="EOF"), offset={"file": "binlog.000002", "pos": 4}
+)
 MESSAGE = make_message("orders")
+
+ROW = EventContents(
+    event_type="order.placed",
+    schema_version=2,
+    aggregate_type="order",
+    aggregate_id=None,
+    content_type="application/json",
+    key="größe",
+    occurred_at=datetime.fromisoformat("2026-03-29 02:30:00.120"),
+    headers='{"tenant": "a", "traceparent": "00-1"}',
+    payload_checksum=zlib.crc32(b"{}"),
+)
+HEADERS = {
+    "eventType": "order.placed",
+    "schemaVersion": "2",
+    "aggregateType": "order",
+    "contentType": "application/json",
+    "occurredAt": "2026-03-29T02:30:00.120000Z",
+    "tenant": "a",
+    "traceparent": "00-1",
+}
+RECORD = WholeRecord(StoredRecord("1", 0, 0, None), key="größe", headers=HEADERS, payload=b"{}")
 
 
 def test_event_router_is_configured_with_the_same_headers_and_order_as_the_relay() -> None:
@@ -58,6 +89,71 @@ def test_problems_are_detected_even_if_connect_reports_the_connector_as_running(
     changes: dict[str, Any], expected: object
 ) -> None:
     assert [(problem.cause, problem.fatal) for problem in find_problems(replace(HEALTHY, **changes))] == expected
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {},
+        {"state": ConnectorState("FAILED", failure="EOF")},
+        {"skipped": SkippedEvents(1, 7, 7)},
+        {"log": ConnectorLog(unread_bytes=2**31), "needs_relay": True},
+    ],
+    ids=["failed task", "failed connector", "skipped events", "warnings"],
+)
+def test_a_failed_connector_that_can_continue_from_its_offset_is_restarted(changes: dict[str, Any]) -> None:
+    assert should_restart(replace(FAILED, **changes))
+
+
+NO_RESTART: dict[str, dict[str, Any]] = {
+    "running": {"state": HEALTHY.state},
+    "deleted": {"state": None},
+    "paused": {"state": ConnectorState("PAUSED", "FAILED", failure="EOF")},
+    "stopping": {"state": ConnectorState("STOPPED", "FAILED", failure="EOF")},
+    "stopped": {"state": ConnectorState("STOPPED")},
+    "lost position": {"log": ConnectorLog("The slot was dropped.")},
+    "no offset": {"offset": None},
+    "unfinished snapshot": {"offset": {"file": "binlog.000002", "pos": 4, "snapshot": "INITIAL"}},
+    "relays publish": {"is_publisher": False},
+    "misconfigured server": {"misconfiguration": "binlog_format is MIXED"},
+    "changed settings": {"changed_settings": {"snapshot.mode": "initial"}},
+    "synchronous standby": {"counts_as_standby": True},
+}
+
+
+@pytest.mark.parametrize("case", NO_RESTART)
+def test_a_restart_neither_overrides_an_operator_nor_hides_another_problem(case: str) -> None:
+    assert not should_restart(replace(FAILED, **NO_RESTART[case]))
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [{}, {"occurredAt": "2026-03-29T02:30:00.12Z"}, {"traceparent": "00-2"}, {"region": "eu"}],
+    ids=["identical", "without the transform", "traced worker", "added header"],
+)
+def test_a_record_with_the_contents_of_its_row_has_no_differences(headers: dict[str, str]) -> None:
+    assert find_differences(RECORD._replace(headers=HEADERS | headers), ROW) == []
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({"key": None}, "key"),
+        ({"payload": b""}, "payload"),
+        *(({"headers": HEADERS | {name: "1"}}, name) for name in [*HEADERS][:5]),
+        ({"headers": HEADERS | {"aggregateId": "1"}}, "aggregateId"),
+        ({"headers": HEADERS | {"occurredAt": "2026-03-29T00:30:00.120000Z"}}, "occurredAt"),
+        ({"headers": HEADERS | {"tenant": "b"}}, "headers"),
+    ],
+)
+def test_each_altered_part_of_a_record_is_named(changes: dict[str, Any], expected: str) -> None:
+    assert find_differences(RECORD._replace(**changes), ROW) == [expected]
+
+
+def test_headers_that_another_program_wrote_wrongly_are_compared_as_text() -> None:
+    row = ROW._replace(headers="[]")
+    assert find_differences(RECORD._replace(headers=HEADERS | {PACKED: "[]"}), row) == []
+    assert find_differences(RECORD, row) == ["headers"]
 
 
 def test_PB_002_a_broker_url_that_asks_for_cloudevents_is_refused() -> None:

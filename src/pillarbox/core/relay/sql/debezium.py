@@ -28,8 +28,10 @@ IS_UNCONFIRMED: Final = (
 )
 """The SQL condition that event ``e`` has neither a receipt nor a parked row."""
 
+VALID_EVENT_ID: Final = re.compile(r"[!-~]{1,36}")
+"""Other producers' records may have other IDs, which the database may be unable to compare with an ASCII column."""
+
 _READY: Final = KeyIndex("pillarbox_ready", ("partition_no", "id", "destination_no"))
-_VALID_EVENT_ID: Final = re.compile(r"[!-~]{1,36}")
 
 
 def read_connector(connection: Connection) -> str | None:
@@ -66,9 +68,7 @@ def insert_receipts(connection: Connection, topic: str, records: Sequence[Stored
     """Insert a receipt for each unconfirmed event that is in ``records``. Return their number."""
     lock_connector(connection)
 
-    # Records from other producers may have invalid event IDs. Ignore those IDs, because the database may be unable to
-    # compare them with an ASCII column.
-    by_id = {record.event_id: record for record in reversed(records) if _VALID_EVENT_ID.fullmatch(record.event_id)}
+    by_id = {record.event_id: record for record in reversed(records) if VALID_EVENT_ID.fullmatch(record.event_id)}
     if not by_id:
         return 0
 
