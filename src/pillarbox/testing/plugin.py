@@ -11,14 +11,17 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from importlib import import_module
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import pytest
 
 from pillarbox.support import test_mode
+from pillarbox.testing.loss_reports import LostEventsPlugin
 
 if TYPE_CHECKING:
     from pillarbox.testing.recorder import OutboxRecorder
+
+_LOSS_PLUGIN: Final = "pillarbox-lost-events"
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -32,6 +35,9 @@ def pytest_configure(config: pytest.Config) -> None:
     was_enabled = test_mode.enabled
     config.add_cleanup(lambda: setattr(test_mode, "enabled", was_enabled))
     test_mode.enable_test_mode()
+
+    if not config.pluginmanager.has_plugin(_LOSS_PLUGIN):
+        config.pluginmanager.register(LostEventsPlugin(), _LOSS_PLUGIN)
 
 
 @pytest.hookimpl(hookwrapper=True)
@@ -56,6 +62,8 @@ def pillarbox_outbox() -> Iterator[OutboxRecorder]:
             pillarbox_outbox.deliver_to(consumer)
 
     The code under test uses its own engine, which needs the tables (``pillarbox.install(engine)``). SQLite is enough.
+
+    The test fails if its code loses an event, for example by adding it after the last commit (PB-032, PB-026).
     """
     from pillarbox.testing.recorder import OutboxRecorder
 

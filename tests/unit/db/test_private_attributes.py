@@ -45,6 +45,19 @@ def test_an_error_in_the_applications_creator_is_not_blamed_on_sqlalchemy() -> N
         private_sqlalchemy.call_creator(create_engine("sqlite://", creator=lambda: {}["PASSWORD"]), None)
 
 
+def test_a_closed_session_leaves_its_new_objects_in_the_collection_that_it_replaces() -> None:
+    class Order(declarative_base()):  # type: ignore[misc]
+        __tablename__ = "orders"
+        id = Column(Integer, primary_key=True)
+
+    with Session() as session:
+        has_unflushed_changes = private_sqlalchemy.watch_unflushed_changes(session)
+        assert not has_unflushed_changes()
+        session.add(Order())
+
+    assert has_unflushed_changes()
+
+
 def test_sqlalchemy_links_a_copy_of_an_engine_to_its_original() -> None:
     engine = create_engine("sqlite://")
     assert private_sqlalchemy.get_root_engine(engine.execution_options(a=1).execution_options(b=2)) is engine

@@ -107,7 +107,7 @@ class DeferredCommit:
     def write_pending_changes(self) -> None:
         """Run the first half of a commit, unless the handler has committed and has changed nothing since then."""
         self._check()
-        error = not_awaited_error(self.session.info)
+        error = not_awaited_error(self.session)
         if error is not None:
             raise error
 

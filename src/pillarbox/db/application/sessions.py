@@ -5,7 +5,7 @@ This module also detects calls to the async API that were never awaited.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Generator, MutableMapping, Sequence
+from collections.abc import Callable, Coroutine, Generator, Sequence
 from typing import Any, Final, NamedTuple, NoReturn, TypeVar
 
 from sqlalchemy import URL, Connection, Engine, event, insert, make_url
@@ -32,16 +32,16 @@ from pillarbox.db.application.plain_drivers import (
 )
 from pillarbox.db.connections.pooler import disable_prepare_behind_pooler
 from pillarbox.db.drivers.private_sqlalchemy import get_bind_during_flush, get_session_binds, get_shards
-from pillarbox.db.errors import ErrorKind, classify_error, mask_database_url, translate_error
+from pillarbox.db.errors import is_left_to_application, mask_database_url, translate_error
 from pillarbox.db.schema import outbox_event
 from pillarbox.errors import (
-    DatabaseUnavailableError,
     EngineMismatchError,
     NotAwaitedError,
     NoTransactionError,
     SessionClosedError,
     SessionTypeError,
 )
+from pillarbox.support import lost_events
 
 T = TypeVar("T")
 
@@ -60,9 +60,6 @@ AsyncTarget = (
 
 _CONCURRENT_USE_CODE: Final = "isce"
 """SQLAlchemy's error code for a session that two threads or tasks use at once. Such errors propagate unchanged."""
-
-_UNTRANSLATED_ERRORS: Final = (ErrorKind.LOCK_CONFLICT, ErrorKind.UNKNOWN)
-"""The application receives these as SQLAlchemy's exceptions. All other kinds become Pillarbox's exceptions."""
 
 
 class ApiClass(NamedTuple):
@@ -144,7 +141,7 @@ def connection_of(target: Target, bind: Engine | None, api: ApiClass) -> Connect
         EngineMismatchError: The session does not write to ``bind``, or has several engines to choose from (PB-021).
         SessionClosedError: The session or connection is closed (PB-022).
         SessionTypeError: ``target`` is async, or is not a session or connection (PB-027).
-        DatabaseUnavailableError: Connecting failed, or the connection was lost during the transaction (PB-004).
+        SQLAlchemyError: Connecting failed, or the connection was lost. The application's own retry looks for these.
     """
     if isinstance(target, scoped_session):
         target = target()
@@ -159,19 +156,13 @@ def connection_of(target: Target, bind: Engine | None, api: ApiClass) -> Connect
     if connection.closed:
         raise SessionClosedError("The connection is closed.")
 
-    if connection.invalidated:
-        raise DatabaseUnavailableError(
-            "The connection to the database was lost in this transaction, so its changes were rolled back.",
-            fix="Roll back and run the transaction again.",
-        )
-
     if bind is not None and not same_engine(connection.engine, bind):
         raise _engine_mismatch_error(api, bind, [connection])
 
     try:
         disable_prepare_behind_pooler(connection)
     except DBAPIError as error:
-        if classify_error(error) in _UNTRANSLATED_ERRORS:
+        if is_left_to_application(error):
             raise
         raise translate_error(error, connection.engine.url) from error
 
@@ -185,7 +176,7 @@ def _get_session_connection(session: Session, bind: Engine | None, api: ApiClass
     except (PendingRollbackError, UnboundExecutionError):
         raise
     except DBAPIError as error:
-        if classify_error(error) in _UNTRANSLATED_ERRORS:
+        if is_left_to_application(error):
             raise
         raise translate_error(error, _session_url(session, bind)) from error
     except (InvalidRequestError, ResourceClosedError) as error:
@@ -284,12 +275,12 @@ def _raise_wrong_type(target: object, api: ApiClass, expected: str) -> NoReturn:
 def run_when_awaited(target: AsyncTarget, api: ApiClass, call_name: str, work: Callable[[Any], T]) -> PendingCall[T]:
     """Return a coroutine that calls ``work`` with the synchronous form of an async session or connection.
 
-    If the coroutine is never awaited, the commit fails with an error that names ``call_name`` (PB-026). If ``target``
-    is not an async session or connection, raise NoTransactionError or SessionTypeError, as `connection_of` does.
+    If the coroutine is never awaited, an error names ``call_name`` (PB-026). If ``target`` is not an async session or
+    connection, raise NoTransactionError or SessionTypeError, as `connection_of` does.
     """
     adapter = find_adapter(target)
     if adapter is not None and adapter.is_async:
-        return _PlainCall(call_name, greenlet_spawn(work, _AwaitedConnection(adapter, target)))
+        return _PlainCall([], call_name, greenlet_spawn(work, _AwaitedConnection(adapter, target)))
 
     session = target() if isinstance(target, async_scoped_session) else target
     if not isinstance(session, (AsyncSession, AsyncConnection)):
@@ -299,39 +290,45 @@ def run_when_awaited(target: AsyncTarget, api: ApiClass, call_name: str, work: C
     if sync is None or (isinstance(sync, Connection) and sync.closed):
         raise SessionClosedError("The connection is closed, or has not been opened yet.")
 
-    return PendingCall(_pending_calls_of(sync), call_name, lambda: session.run_sync(work))
+    return PendingCall(_pending_calls_of(sync), call_name, session.run_sync(work))
 
 
-_PENDING_CALLS_KEY: Final = "pillarbox.pending"
+_PENDING_CALLS_KEY: Final = "_pillarbox_pending_calls"  # An attribute of a session or connection.
 
 
 class PendingCall(Coroutine[Any, Any, T]):
-    """A coroutine that stays in its session's list of pending calls until it is awaited.
+    """A coroutine whose name stays in its session's list of pending calls until it is awaited.
 
-    A call that is never awaited writes nothing, so a transaction with pending calls must not commit.
+    A call that is never awaited writes nothing, so a transaction with pending calls must not commit. A commit may never
+    follow, so the call is also reported when the application drops it. Python's own warning then names the line.
 
     Args:
-        pending: The list from `_pending_calls_of`.
+        pending: The list from `_pending_calls_of`. It does not keep this object alive.
         description: The call's name in the error message.
-        start: Creates the coroutine that does the work.
+        coroutine: Does the work.
     """
 
-    __slots__ = ("_coroutine", "_pending", "_start", "description")
+    __slots__ = ("_coroutine", "_is_started", "_observer", "_pending", "description")
 
-    def __init__(
-        self, pending: list[PendingCall[Any]], description: str, start: Callable[[], Coroutine[Any, Any, T]]
-    ) -> None:
+    def __init__(self, pending: list[str], description: str, coroutine: Any) -> None:
+        coroutine.__qualname__ = f"pillarbox {description}"  # for Python's warning
         self.description = description
         self._pending = pending
-        self._start = start
-        self._coroutine: Coroutine[Any, Any, T] | None = None
-        pending.append(self)
+        self._coroutine: Coroutine[Any, Any, T] = coroutine
+        self._is_started = False
+        self._observer = lost_events.current_observer
+        pending.append(description)
+
+    def __del__(self) -> None:
+        if not self._is_started:
+            error = NotAwaitedError(f"{self.description} was never awaited, so it wrote nothing.")
+            lost_events.report_loss(error, self._observer)
 
     def _ensure_started(self) -> Coroutine[Any, Any, T]:
-        if self._coroutine is None:
-            if self in self._pending:
-                self._pending.remove(self)
-            self._coroutine = self._start()
+        if not self._is_started and self.description in self._pending:
+            self._pending.remove(self.description)
+
+        self._is_started = True
         return self._coroutine
 
     def __await__(self) -> Generator[Any, Any, T]:
@@ -344,69 +341,76 @@ class PendingCall(Coroutine[Any, Any, T]):
         return self._ensure_started().throw(*exception)
 
     def close(self) -> None:
-        if self._coroutine is not None:
-            self._coroutine.close()
+        self._coroutine.close()
 
 
 class _PlainCall(PendingCall[T]):
     """A call on a driver's own connection, whose commit Pillarbox cannot refuse.
 
-    If the call is never awaited, Python warns about the coroutine. Using the call as a condition raises an error,
-    because ``if inbox.once(...)`` would always be true.
+    Using the call as a condition raises an error, because ``if inbox.once(...)`` would always be true.
     """
 
     __slots__ = ()
 
-    def __init__(self, description: str, coroutine: Any) -> None:
-        coroutine.__qualname__ = f"pillarbox {description}"  # for Python's warning
-        super().__init__([], description, lambda: coroutine)
-
     def __bool__(self) -> bool:
-        if self._coroutine is None:
+        if not self._is_started:
             raise NotAwaitedError(f"{self.description} was not awaited, so it wrote nothing.", fix="Add `await`.")
         return True
 
-    def close(self) -> None:
-        self._ensure_started().close()
 
-
-def _pending_calls_of(target: Session | Connection) -> list[PendingCall[Any]]:
-    """Return the list of pending calls. For a session, also make sure that the list is checked before each commit."""
-    if _PENDING_CALLS_KEY not in target.info:
-        target.info[_PENDING_CALLS_KEY] = []
+def _pending_calls_of(target: Session | Connection) -> list[str]:
+    """Return the names of the pending calls, and make sure that they are checked before each commit."""
+    if _PENDING_CALLS_KEY not in vars(target):
+        vars(target)[_PENDING_CALLS_KEY] = []
         if isinstance(target, Session):
-            event.listen(target, "before_commit", _before_commit)
-            event.listen(target, "after_soft_rollback", _after_rollback)
+            event.listen(target, "before_commit", _before_session_commit)
+            event.listen(target, "after_soft_rollback", _after_session_rollback)
+        else:
+            event.listen(target, "commit", _before_connection_commit, insert=True)
+            event.listen(target, "prepare_twophase", _refuse_pending_calls)
+            event.listen(target, "rollback", _forget_pending_calls)
+            event.listen(target, "rollback_twophase", _forget_pending_calls)
 
-    pending: list[PendingCall[Any]] = target.info[_PENDING_CALLS_KEY]
+    pending: list[str] = vars(target)[_PENDING_CALLS_KEY]
     return pending
 
 
-def not_awaited_error(info: MutableMapping[Any, Any]) -> NotAwaitedError | None:
-    """Return an error if the ``info`` of a session or connection lists any pending calls."""
-    pending = info.get(_PENDING_CALLS_KEY)
+def not_awaited_error(target: Session | Connection) -> NotAwaitedError | None:
+    """Return an error if a session or connection has any pending calls."""
+    pending = vars(target).get(_PENDING_CALLS_KEY)
     if not pending:
         return None
 
-    descriptions = ", ".join(dict.fromkeys(call.description for call in pending))
+    descriptions = ", ".join(dict.fromkeys(pending))
     return NotAwaitedError(f"{len(pending)} call(s) were not awaited, so they wrote nothing: {descriptions}.")
 
 
-def discard_pending_calls(info: MutableMapping[Any, Any]) -> None:
-    """Clear the list of pending calls after a rollback."""
-    if _PENDING_CALLS_KEY in info:
-        info[_PENDING_CALLS_KEY].clear()
-
-
-def _before_commit(session: Session) -> None:
-    if session.in_nested_transaction():
-        return
-
-    error = not_awaited_error(session.info)
+def _refuse_pending_calls(target: Session | Connection, *_xid: object) -> None:
+    error = not_awaited_error(target)
     if error is not None:
         raise error
 
 
-def _after_rollback(session: Session, transaction: SessionTransaction) -> None:
+def _forget_pending_calls(target: Session | Connection, *_xid: object) -> None:
+    # A call from before the rollback keeps the old list, so awaiting it later does not remove a newer call's name.
+    vars(target)[_PENDING_CALLS_KEY] = []
+
+
+def _before_session_commit(session: Session) -> None:
+    if not session.in_nested_transaction():
+        _refuse_pending_calls(session)
+
+
+def _after_session_rollback(session: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None:
-        discard_pending_calls(session.info)
+        _forget_pending_calls(session)
+
+
+def _before_connection_commit(connection: Connection) -> None:
+    """Roll back if the commit is refused, because SQLAlchemy would leave the transaction open on the server."""
+    try:
+        _refuse_pending_calls(connection)
+    except NotAwaitedError:
+        _forget_pending_calls(connection)
+        connection.dialect.do_rollback(connection.connection)
+        raise

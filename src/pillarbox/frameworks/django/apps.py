@@ -33,6 +33,7 @@ class PillarboxConfig(AppConfig):
         connection_created.connect(record_process)
         connection_created.connect(install_mysql_guard)
         for connection in connections.all(initialized_only=True):
+            record_process(connection)
             install_mysql_guard(connection)
 
         request_started.connect(start_on_request)

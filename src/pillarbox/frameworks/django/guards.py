@@ -7,12 +7,18 @@ must not import SQLAlchemy.
 from __future__ import annotations
 
 import os
+from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Any
 
 from django.db import DatabaseError
 
-from pillarbox.db.transaction_ends import ends_mysql_transaction, is_mysql_rollback_error
+from pillarbox.db.transaction_ends import (
+    ROLLS_BACK_ON_TIMEOUT_SQL,
+    RollbackScope,
+    ends_mysql_transaction,
+    find_mysql_rollback_scope,
+)
 from pillarbox.errors import ImplicitCommitError
 from pillarbox.frameworks.django.private_django import is_test_case_block
 from pillarbox.support import faultpoints
@@ -109,11 +115,24 @@ def _guard_statement(execute: Any, sql: Any, parameters: Any, many: bool, contex
     try:
         return execute(sql, parameters, many, context)
     except DatabaseError as error:
-        if db.in_atomic_block and is_mysql_rollback_error(error):
+        if db.in_atomic_block and _has_rolled_back(db, error):
             db.on_commit(_rolled_back_marker)
             if _has_events(db):
                 db.needs_rollback = True  # Later writes must not commit without the lost events.
         raise
+
+
+def _has_rolled_back(db: Any, error: DatabaseError) -> bool:
+    """Return whether MySQL has rolled back the whole transaction after this error."""
+    scope = find_mysql_rollback_scope(error)
+    if scope is not RollbackScope.DEPENDS_ON_SETTING:
+        return scope is RollbackScope.TRANSACTION
+
+    # The driver's own cursor keeps this query out of the application's query log and `assertNumQueries`.
+    with db.wrap_database_errors, closing(db.connection.cursor()) as cursor:
+        cursor.execute(ROLLS_BACK_ON_TIMEOUT_SQL)
+        (rolls_back,) = cursor.fetchone()
+    return bool(rolls_back)
 
 
 def _has_events(db: Any) -> bool:

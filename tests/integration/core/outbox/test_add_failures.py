@@ -1,4 +1,4 @@
-"""After a lost connection or a full disk, ``add`` raises a clear error and loses no event."""
+"""After a lost connection, ``add`` raises the usual exception. A full disk gets a clear error. No event is lost."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from sqlalchemy import Connection, Engine, create_engine, text
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import DBAPIError, OperationalError, PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
@@ -48,7 +48,7 @@ def session_id(connection: Connection) -> int:
 def kill(engine: Engine, session: int) -> None:
     with engine.connect() as connection:
         if engine.dialect.name == "postgresql":
-            connection.execute(text(f"SELECT pg_terminate_backend({session})"))
+            connection.execute(text(f"SELECT pg_terminate_backend({session}, 30000)"))
         else:
             connection.execute(text(f"KILL {session}"))
 
@@ -64,9 +64,9 @@ def test_a_connection_lost_before_add_rolls_back_and_the_next_transaction_works(
         session.add(Order(name=name))
         outbox.add(session, order_created(name), to="orders")
         kill(admin_engine, session_id(session.connection()))
-        with pytest.raises(DatabaseUnavailableError, match="PB-004"):
+        with pytest.raises(OperationalError):
             outbox.add(session, order_created(name), to="orders")
-        with pytest.raises(DatabaseUnavailableError, match=r"lost in this transaction.*Roll back"):
+        with pytest.raises(PendingRollbackError):
             outbox.add(session, order_created(name), to="orders")
         session.rollback()
         assert (count_orders(admin_engine, name), count_events(admin_engine, name)) == (0, 0)
@@ -75,6 +75,33 @@ def test_a_connection_lost_before_add_rolls_back_and_the_next_transaction_works(
         session.commit()
     assert (count_orders(admin_engine, name), count_events(admin_engine, name)) == (1, 1)
     admin_engine.dispose()
+
+
+@on_drivers("postgres-psycopg", "mysql-pymysql")
+def test_the_applications_retry_on_the_same_connection_stores_the_event(engine: Engine) -> None:
+    """The connection is lost before the outbox's first call, which also checks the tables."""
+    outbox, name = Outbox(), unique_order_name()
+    with engine.connect() as connection:
+        kill(engine, session_id(connection))
+        with pytest.raises(OperationalError):
+            outbox.add(connection, order_created(name), to="orders")
+
+        connection.rollback()
+        outbox.add(connection, order_created(name), to="orders")
+        connection.commit()
+
+    assert count_events(engine, name) == 1
+
+
+@on_drivers("postgres-psycopg", "mysql-pymysql")
+def test_a_lost_plain_connection_raises_the_drivers_exception(engine: Engine) -> None:
+    with engine.connect() as connection:
+        plain: Any = connection.connection.driver_connection
+        kill(engine, session_id(connection))
+        with pytest.raises(engine.dialect.loaded_dbapi.OperationalError):
+            Outbox().add(plain, order_created(unique_order_name()), to="orders")
+
+        connection.invalidate()
 
 
 @on_drivers(*SERVERS)
@@ -104,8 +131,9 @@ def test_a_lost_async_connection_rolls_back_and_the_next_transaction_works(
         async with AsyncSession(async_engine) as session:
             await outbox.add(session, order_created(name), to="orders")
             kill(reader, await (await session.connection()).run_sync(session_id))
-            with pytest.raises(DatabaseUnavailableError, match="PB-004"):
+            with pytest.raises(DBAPIError) as caught:
                 await outbox.add(session, order_created(name), to="orders")
+            assert caught.value.connection_invalidated
             await session.rollback()
             await outbox.add(session, order_created(name), to="orders")
             await session.commit()
@@ -116,9 +144,9 @@ def test_a_lost_async_connection_rolls_back_and_the_next_transaction_works(
 
 
 @on_drivers("postgres-psycopg", "mysql-pymysql", "mysql-mysqldb")
-def test_connection_errors_name_the_server_without_the_password(engine: Engine) -> None:
+def test_a_refused_connection_keeps_its_exception_and_a_wrong_password_gets_a_remedy(engine: Engine) -> None:
     unreachable = create_engine(engine.url.set(port=1))
-    with Session(unreachable) as session, pytest.raises(DatabaseUnavailableError, match=r"PB-004.*:1/"):
+    with Session(unreachable) as session, pytest.raises(OperationalError):
         Outbox(unreachable).add(session, order_created("x"), to="orders")
     if engine.dialect.name == "mysql":  # the PostgreSQL test server accepts any password
         refused = create_engine(engine.url.set(password="wrong-secret"))

@@ -11,7 +11,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from pillarbox.core.outbox.sql.insert import Row
 from pillarbox.db import modes
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.errors import ErrorKind, classify_error, server_message, translate_error
+from pillarbox.db.errors import ErrorKind, classify_error, is_left_to_application, server_message, translate_error
 from pillarbox.db.inspection import check_id_allocation, check_schema
 from pillarbox.db.naming import Naming
 from pillarbox.errors import (
@@ -92,7 +92,7 @@ def _charset_error(detail: str) -> InvalidEventError:
 def translate_insert_error(error: BaseException, connection: Connection) -> PillarboxError | None:
     """Return the Pillarbox error for a failed write, or None to let the original error propagate.
 
-    Deadlocks and lock timeouts remain SQLAlchemy errors, because the callers' retry logic looks for those.
+    Deadlocks and lost connections remain SQLAlchemy's errors, because the callers' retry logic looks for those.
     """
     if isinstance(error, UnicodeEncodeError):
         return _charset_error(str(error))
@@ -122,6 +122,6 @@ def translate_insert_error(error: BaseException, connection: Connection) -> Pill
             "If they were dropped, run `pillarbox init`.",
         )
 
-    if classify_error(error) is ErrorKind.UNKNOWN:
+    if is_left_to_application(error):
         return None
     return translate_error(error, connection.engine.url)

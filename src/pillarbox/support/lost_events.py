@@ -1,0 +1,39 @@
+"""Report an event that the application has lost at a moment when Pillarbox cannot raise an exception.
+
+Each loss is logged. The pytest plugin gets it directly, because test suites often disable or replace the loggers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from weakref import WeakSet
+
+from pillarbox.errors import PillarboxError
+from pillarbox.support.text.logs import get_logger
+
+_log = get_logger("pillarbox.outbox")
+
+
+@dataclass(frozen=True, slots=True)
+class LossObserver:
+    """Receives the losses that one test causes, also if the garbage collector reveals them only after that test.
+
+    Attributes:
+        on_loss: Is called with each loss, on any thread.
+        open_transactions: The sessions' transactions in which the test has added events.
+    """
+
+    on_loss: Callable[[PillarboxError], None]
+    open_transactions: WeakSet[object] = field(default_factory=WeakSet)
+
+
+current_observer: LossObserver | None = None
+"""The observer of the running test, if the pytest plugin is active."""
+
+
+def report_loss(error: PillarboxError, observer: LossObserver | None) -> None:
+    """Log a loss. ``observer`` is the `current_observer` of the time at which the application made its call."""
+    _log.error("%s", error)
+    if observer is not None:
+        observer.on_loss(error)

@@ -1,0 +1,61 @@
+"""Show the events that a test has lost in pytest's warnings, and fail the test if it uses ``pillarbox_outbox``."""
+
+from __future__ import annotations
+
+import gc
+import warnings
+from collections import deque
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import pytest
+
+from pillarbox.errors import PillarboxError, PillarboxWarning
+from pillarbox.support import lost_events
+
+
+class _Loss(NamedTuple):
+    test_id: str
+    error: PillarboxError
+
+
+class LostEventsPlugin:
+    """Collects the losses from all threads, and reports them after a test's function and after its teardown."""
+
+    def __init__(self) -> None:
+        self._losses: deque[_Loss] = deque()
+
+    @pytest.hookimpl(hookwrapper=True)
+    def pytest_runtest_protocol(self, item: pytest.Item) -> Iterator[None]:
+        test_id = item.nodeid
+        observer = lost_events.LossObserver(lambda error: self._losses.append(_Loss(test_id, error)))
+
+        previous = lost_events.current_observer  # A test can run pytest in its own process.
+        lost_events.current_observer = observer
+        yield
+        lost_events.current_observer = previous
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_runtest_call(self, item: pytest.Item) -> None:
+        self._report(item)
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_runtest_teardown(self, item: pytest.Item) -> None:
+        self._report(item)
+
+    def _report(self, item: pytest.Item) -> None:
+        observer = lost_events.current_observer
+        if observer is not None and observer.open_transactions:
+            gc.collect()  # The test may have dropped a session without closing it.
+
+        own_errors = []
+        while self._losses:
+            test_id, error = self._losses.popleft()
+            if test_id == item.nodeid:
+                own_errors.append(str(error))
+                warnings.warn(str(error), PillarboxWarning, stacklevel=1)
+            else:
+                warnings.warn(f"In the earlier test {test_id}: {error}", PillarboxWarning, stacklevel=1)
+
+        if own_errors and "pillarbox_outbox" in getattr(item, "fixturenames", ()):
+            pytest.fail("\n".join(own_errors), pytrace=False)
