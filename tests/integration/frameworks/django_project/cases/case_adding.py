@@ -238,6 +238,7 @@ class OnTwoDatabases(TestCase):
                 outbox.add(order_placed(), using=using)
         assert self.counts() == [0, 3]
 
+    @with_settings(DATABASES=["other"])
     @override_settings(DATABASE_ROUTERS=[OtherDatabaseRouter("pillarbox")])
     def test_a_router_can_choose_the_database_for_all_events(self):
         with atomic("other"):
