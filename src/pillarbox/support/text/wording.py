@@ -19,8 +19,9 @@ _COMMAND: Final = re.compile(
     r"(?:^|(?<=`)|(?<=: ))pillarbox ((?:(?:config|debezium|effects|failures) )?[a-z][a-z-]*)([^`\n]*)"
 )
 _NEEDS_ESCAPES: Final = frozenset("`'")
-_UNSAFE_BYTE: Final = re.compile(rb"[^\w./:-]")
-_WORD: Final = re.compile(r"\$?'[^']*+'|\S+")
+_UNSAFE_BYTE: Final = re.compile(rb"^-|[^\w./:-]")  # printf takes a leading hyphen for an option.
+_SAFE_IN_DOUBLE_QUOTES: Final = re.compile(r"[\w .,:@'-]*+")
+_WORD: Final = re.compile(r"""'[^']*+'|"[^"]*+"|\S+""")
 _OPTION_NAME: Final = re.compile(r"--[a-z-]+")
 _OPTIONS_WITH_NAMES: Final = ("--key", "--type", "--destination", "--consumer")
 _OUTBOX_OPTIONS: Final = ("--database", "--outbox", "--table-prefix")
@@ -55,12 +56,12 @@ def selecting_outbox(name: str) -> Iterator[None]:
 
 
 def shell_quote(*words: object) -> str:
-    r"""Quote each word for a shell, and join them. Every value in a command that a user may paste goes through this.
+    r"""Quote each word for a POSIX shell, and join them. Every value in a suggested command goes through this.
 
     >>> print(shell_quote("--destination", "orders$(reboot)"))
     --destination 'orders$(reboot)'
-    >>> print(shell_quote("one\n`two`"))
-    $'one\x0a\x60two\x60'
+    >>> print(shell_quote("O'Brien", "one\n`two`"))
+    "O'Brien" "$(printf 'one\012\140two\140')"
     """
     return " ".join(_quote_word(str(word)) for word in words)
 
@@ -82,11 +83,22 @@ def _quote_word(word: str) -> str:
     if word.isprintable() and _NEEDS_ESCAPES.isdisjoint(word):
         return shlex.quote(word)  # noqa: TID251
 
+    if _SAFE_IN_DOUBLE_QUOTES.fullmatch(word):
+        return f'"{word}"'
+
     # Inside plain quotes, these characters would not survive being shown: a line break starts a new line of advice,
     # a backtick ends the command in a sentence, and masking a secret can remove one quote of a pair.
-    data = word.encode(errors="backslashreplace")
-    escaped = _UNSAFE_BYTE.sub(lambda match: rb"\x%02x" % ord(match[0]), data)
-    return f"$'{escaped.decode()}'"
+    # Bash's $'...' would be shorter, but dash does not have it.
+    text = word.rstrip("\n")
+    data = text.encode(errors="backslashreplace")
+    escaped = _UNSAFE_BYTE.sub(lambda match: rb"\%03o" % ord(match[0]), data).decode()
+    if text == word:
+        return f"\"$(printf '{escaped}')\""
+
+    # $(...) drops final line breaks, so they come from IFS, which is a space, a tab and a line break. Masking hides a
+    # URL up to the next space, so the space before the parenthesis protects them.
+    line_breaks = "${IFS#??}" * (len(word) - len(text))
+    return f"\"$(printf '{escaped}' ){line_breaks}\""
 
 
 def adapt_commands(text: str) -> str:

@@ -110,7 +110,8 @@ def test_acknowledgement_from_before_a_finding_began_does_not_apply_to_it(age: i
 
 def test_hostile_name_is_escaped_for_the_shell_and_the_terminal() -> None:
     (finding,) = diagnose(refusing("no", "$(reboot)\x1b[2J"))
-    assert printable(finding.commands[0]) == r"pillarbox failures list --destination $'\x24\x28reboot\x29\x1b\x5b2J'"
+    quoted = r'''"$(printf '\044\050reboot\051\033\1332J')"'''
+    assert printable(finding.commands[0]) == f"pillarbox failures list --destination {quoted}"
 
 
 @pytest.mark.parametrize(("write_rate", "severity"), [(10, "notice"), (500, "warning")])

@@ -2,9 +2,11 @@
 
 import ast
 import re
+import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 
@@ -15,6 +17,8 @@ from tests.support.paths import ROOT
 NAMES = (
     *("orders", "", "two words", "订单", "*", "~", "#", "a\\", "a!b", "a\tb", "a\nmkdir ran\nb"),
     *("$(mkdir ran)", "`mkdir ran`", "a;mkdir ran", "'$(mkdir ran)'", '"$(mkdir ran)"', "password='$(mkdir ran)"),
+    *("O'Brien", "l'été 2", "it's 100%s\\n", "-'%", "-\t", "'$HOME'", "a\n", "\n", "a\r\n\n", "\x1b7", "订\u202e单"),
+    "".join(map(chr, range(1, 256))),
 )
 
 PROGRAMS = r"pillarbox (?!consumer|ended|$)|manage\.py |kafka-[a-z-]+\.sh |rabbitmq[\w-]+ |aws |nats |pip |chmod |curl "
@@ -32,20 +36,42 @@ SAFE_VALUE = re.compile(
 )
 
 
-@pytest.mark.parametrize("name", NAMES)
-def test_a_shown_command_passes_a_name_to_the_program_unchanged(name: str, tmp_path: Path) -> None:
-    hint = adapt_commands(printable(mask_text(f"Run `pillarbox retire {shell_quote(name, 'next')}`.")))
+@pytest.fixture(params=["bash", "dash"])
+def shell(request: pytest.FixtureRequest) -> str:
+    return shutil.which(request.param) or pytest.skip(f"{request.param} is not installed")
+
+
+def paste_command(shell: str, folder: Path, *names: str) -> list[str]:
+    """Run the command of a hint as it is shown, and return the names that the program receives."""
+    hint = adapt_commands(printable(mask_text(f"Run `pillarbox retire {shell_quote(*names)}`.")))
     command = hint.split("`")[1]
 
     script = f"pillarbox() {{ printf '%s\\0' \"$@\"; }}; {command}"
-    output = subprocess.check_output(["bash", "-c", script], cwd=tmp_path, encoding="utf-8")
+    output = subprocess.check_output([shell, "-c", script], cwd=folder).decode()
+    return output.split("\0")[1:-1]
 
-    assert output.split("\0") == ["retire", name, "next", ""]
+
+@pytest.mark.parametrize("name", NAMES, ids=lambda name: name[:20])
+def test_a_shown_command_passes_a_name_to_the_program_unchanged(name: str, shell: str, tmp_path: Path) -> None:
+    assert paste_command(shell, tmp_path, name, "next") == [name, "next"]
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("name", ["amqp://app:it's@mq", "amqp://app:secret@mq\n"])
+def test_masking_a_name_leaves_the_next_one_quoted(name: str, shell: str, tmp_path: Path) -> None:
+    assert paste_command(shell, tmp_path, name, "$(mkdir ran)") == [ANY, "$(mkdir ran)"]
     assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.parametrize(
-    "words", [("--key", "x--outbox"), ("--key", "--outbox"), ("--type", "a --database b"), ("--", "--database")]
+    "words",
+    [
+        ("--key", "x--outbox"),
+        ("--key", "--outbox"),
+        ("--type", "a --database b"),
+        ("--key", "it's --database b"),
+        ("--", "--database"),
+    ],
 )
 def test_a_name_that_looks_like_an_option_does_not_change_the_selected_outbox(words: tuple[str, ...]) -> None:
     with selecting_outbox("eu"):
