@@ -29,6 +29,7 @@ _PLAIN_OPTIONS: Final = (
     *("ssl.ca.location", "ssl.certificate.location", "ssl.key.location", "ssl.endpoint.identification.algorithm"),
     *("enable.ssl.certificate.verification", "partitioner", "compression.type", "linger.ms", "batch.size"),
     *("max.in.flight", "max.in.flight.requests.per.connection", "group.protocol", "session.timeout.ms"),
+    *("acks", "broker.address.family"),
 )
 _PASSWORD_OPTIONS: Final = ("password", "sslpassword", "sasl.password", "ssl.key.password")
 
@@ -39,8 +40,8 @@ HARMLESS_OPTIONS: Final = {
     "endpoint": re.compile(r"https?://(?:localhost|127\.0\.0\.1)(?::\d+)?/?"),
     # With a colon, libpq loads the first part as a library.
     "sslkey": re.compile(r"[\w./-]*"),
-    # Other settings make the PostgreSQL server load a library.
-    "options": re.compile(r'(?: ?-c ?(?:search_path|pillarbox\.notify)=[\w,"$]*+)++'),
+    # Other settings make the PostgreSQL server load a library. `endpoint` is the ID of a database at Neon.
+    "options": re.compile(r'(?: ?-c ?(?:search_path|pillarbox\.notify)=[\w,"$]*+| ?endpoint=[\w-]++)++'),
 }
 """The decoded values that each option may have."""
 

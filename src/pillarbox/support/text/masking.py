@@ -35,7 +35,7 @@ _SAFE_OPTIONS: Final = frozenset(
         *("security.protocol", "sasl.mechanism", "sasl.mechanisms", "client.id", "cloudevents.source", "partitioner"),
         *("ssl.ca.location", "ssl.certificate.location", "ssl.key.location", "compression.type", "linger.ms"),
         *("batch.size", "enable.ssl.certificate.verification", "ssl.endpoint.identification.algorithm"),
-        *("max.in.flight", "max.in.flight.requests.per.connection"),
+        *("max.in.flight", "max.in.flight.requests.per.connection", "acks", "broker.address.family"),
     }
 )
 _FILE_SCHEMES: Final = ("sqlite", "memory", "file")
