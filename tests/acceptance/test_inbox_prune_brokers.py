@@ -25,6 +25,7 @@ from tests.support.brokers.any_broker import open_broker
 from tests.support.cli.processes import Finished, Inline
 from tests.support.docs.broker_tools import open_channel
 from tests.support.paths import ROOT
+from tests.support.servers.rabbitmq_management import hiding_statistics
 
 
 def days_ago(days: float) -> datetime:
@@ -265,6 +266,26 @@ def test_a_busy_consumer_without_the_management_api_must_keep_up(
             result = prune(inline, engine, "--broker", url)
 
     assert (result.code, read_records(engine)) == ((0, set()) if is_pruned else (4, {"40d", "100d"})), result
+
+
+@pytest.mark.parametrize(("lag", "is_pruned"), [(0.4, True), (25, False)], ids=["keeps-up", "stuck"])
+def test_a_queue_without_statistics_does_not_count_as_empty(
+    inline: Inline, engine: Engine, each_rabbitmq_url: str, lag: float, is_pruned: bool
+) -> None:
+    with open_channel(each_rabbitmq_url) as channel, hiding_statistics(each_rabbitmq_url) as url:
+        channel.queue_declare("orders", durable=True)
+        channel.basic_publish("", "orders", b"{}")
+        next(channel.consume("orders"))
+        report = heartbeats.Report("amqp", ["queue:orders"], buffered=1, lag=lag, ready_seconds=60)
+        with engine.begin() as connection:
+            heartbeats.write(connection, "stock", "host-1", report)
+
+        result = prune(inline, engine, "--broker", url)
+        seen = read_subscriptions(url, (), [("stock", "queue:orders")], timeout=30)
+
+    assert (result.code, read_records(engine)) == ((0, set()) if is_pruned else (4, {"40d", "100d"})), result
+    assert "no statistics of the queue 'orders'" in seen.problem
+    assert seen.subscriptions[0].oldest_age is None
 
 
 def test_one_stuck_process_prevents_pruning_although_another_keeps_up(

@@ -12,6 +12,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 from urllib.parse import parse_qsl, unquote
 
 from pillarbox.errors import InvalidUrlError
+from pillarbox.support.certificates import create_verifying_context
 from pillarbox.support.text.logs import get_logger
 from pillarbox.support.text.masking import has_misplaced_at
 
@@ -27,11 +28,6 @@ URL_PATTERN = re.compile(
 TLS_OPTIONS: Final = ("ca", "cert", "key", "verify")
 """``ca``, ``cert`` and ``key`` are file paths. ``verify=no`` disables certificate verification."""
 
-
-UNTRUSTED_FIX: Final = (
-    "Add ca=FILE to the URL, where FILE is the certificate of the authority that signed the server's certificate, or"
-    " the server's own certificate if it is self-signed. The URL must use a host name that the certificate lists."
-)
 PASSWORD_FILE: Final = "password_file"
 """The option that names a file containing the password, as an alternative to a password in the URL."""
 
@@ -163,10 +159,19 @@ def refuse_tls_options(parts: BrokerUrl, *, fix: str) -> None:
             )
 
 
+def advise_on_certificate(*, has_ca: bool) -> str:
+    """Return the remedy for a server's certificate that was not accepted. ``has_ca`` tells if the URL sets ``ca``."""
+    action = "Check that the file in the URL's option ca is" if has_ca else "Add ca=FILE to the URL, where FILE is"
+    return (
+        f"{action} the certificate of the authority that signed the server's certificate, or the server's own"
+        " certificate if it is self-signed. The URL must use a host name that the certificate lists."
+    )
+
+
 def _create_tls_context(parts: BrokerUrl) -> ssl.SSLContext:
     options = parts.options
     try:
-        context = ssl.create_default_context(cafile=options.get("ca"))
+        context = create_verifying_context(options.get("ca"))
         if "cert" in options:
             context.load_cert_chain(options["cert"], options.get("key"))
     except (OSError, ssl.SSLError) as error:
@@ -281,6 +286,10 @@ class _NoDowngradeRedirectHandler(urllib.request.HTTPRedirectHandler):
 
 def open_url(request: urllib.request.Request | str, *, timeout: float, context: ssl.SSLContext | None = None) -> Any:
     """Like ``urllib.request.urlopen``, but only https uses a proxy, and a redirect from it to http raises URLError."""
+    url = request if isinstance(request, str) else request.full_url
+    if context is None and url.lower().startswith("https:"):
+        context = create_verifying_context()
+
     # A proxy could read the password in a plain request. A hosted https API may be reachable only through a proxy.
     proxies = {scheme: proxy for scheme, proxy in urllib.request.getproxies().items() if scheme == "https"}
     opener = urllib.request.build_opener(

@@ -78,8 +78,8 @@ def test_a_full_consumer_stops_reading_over_tls_and_stays_connected(node: OwnRab
 
 def test_PB_005_untrusted_ca_is_reported(node: OwnRabbitMQ, tmp_path: Path) -> None:
     untrusted = Authority(tmp_path / "foreign").ca
-    for url in (node.tls(ca=untrusted), node.tls()):
-        assert_connection_fails(url, "certificate verify failed", "ca=FILE")
+    assert_connection_fails(node.tls(), "certificate verify failed", "ca=FILE")
+    assert_connection_fails(node.tls(ca=untrusted), "certificate verify failed", "Check that the file")
 
 
 def test_PB_005_a_certificate_for_another_host_is_refused(node: OwnRabbitMQ, ca: Path) -> None:

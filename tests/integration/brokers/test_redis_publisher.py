@@ -319,9 +319,10 @@ def test_tls_verifies_the_server_and_sends_the_client_certificate(tmp_path: Path
     with own_redis(f"tls-port {port}\n{files}"):
         assert set(publish(f"rediss://localhost:{port}?ca={authority.ca}&{client}", 2_000)) == {Confirmed()}
         assert publish(f"rediss://127.0.0.1:{port}?verify=no&{client}") == [Confirmed()]
-        for url in (f"rediss://localhost:{port}?{client}", f"rediss://127.0.0.1:{port}?ca={authority.ca}&{client}"):
-            with pytest.raises(BrokerUnavailableError, match=r"certificate verify failed.*ca=FILE"):
-                open_publisher(url, timeout=60)
+        with pytest.raises(BrokerUnavailableError, match=r"certificate verify failed.*ca=FILE"):
+            open_publisher(f"rediss://localhost:{port}?{client}", timeout=60)
+        with pytest.raises(BrokerUnavailableError, match=r"certificate verify failed.*must use a host name"):
+            open_publisher(f"rediss://127.0.0.1:{port}?ca={authority.ca}&{client}", timeout=60)
 
 
 @pytest.mark.parametrize(

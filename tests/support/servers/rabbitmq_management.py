@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import json
+import threading
 import time
 import urllib.parse
 import urllib.request
 import uuid
 from base64 import b64encode
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 import pika
@@ -34,6 +36,26 @@ def with_api(rabbitmq_url: str) -> str:
     """Add the ``management`` option to an AMQP URL."""
     address = make_url(management_address(rabbitmq_url))
     return f"{rabbitmq_url}?management={address.drivername}://{address.host}:{address.port}"
+
+
+@contextmanager
+def hiding_statistics(rabbitmq_url: str, is_hidden: Callable[[], bool] = lambda: True) -> Iterator[str]:
+    """Yield an AMQP URL whose management API answers as it does with ``management.disable_stats``."""
+    address = with_api(rabbitmq_url).partition("management=")[2]
+
+    class Proxy(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            path = f"{self.path.partition('?')[0]}?disable_stats=true" if is_hidden() else self.path
+            request = urllib.request.Request(address + path, headers=dict(self.headers))
+            with urllib.request.urlopen(request, timeout=30) as reply:
+                self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + reply.read())
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Proxy) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            yield f"{rabbitmq_url}?management=http://127.0.0.1:{server.server_port}"
+        finally:
+            server.shutdown()
 
 
 def without_limit_check(rabbitmq_url: str) -> str:

@@ -128,7 +128,7 @@ def read_server_properties(parsed: RabbitUrl) -> dict[str, str]:
     try:
         return loop.run(read(), seconds=60)
     except (AMQPError, OSError) as error:
-        raise translate_connect_error(error, parsed.redacted) from error
+        raise translate_connect_error(error, parsed) from error
     finally:
         loop.stop()
 

@@ -119,4 +119,4 @@ async def connect(
     try:
         return await connect_to_any(range(first, first + len(url.hosts)), open_connection, CLIENT_ERRORS)
     except CLIENT_ERRORS as error:
-        raise translate_connect_error(error, url.redacted) from error
+        raise translate_connect_error(error, url) from error

@@ -11,8 +11,9 @@ from typing import Any, Final
 
 import nats.errors
 
+from pillarbox.brokers.nats.url import NatsUrl
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown
-from pillarbox.brokers.url import UNTRUSTED_FIX
+from pillarbox.brokers.url import advise_on_certificate
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, PillarboxError
 
 CLIENT_ERRORS: Final = (nats.errors.Error, OSError, asyncio.TimeoutError)
@@ -90,7 +91,8 @@ def _classify_error(error: Mapping[str, Any], subject: str) -> Outcome:
     return Rejected(reason)
 
 
-def translate_connect_error(error: BaseException, redacted_url: str) -> PillarboxError:
+def translate_connect_error(error: BaseException, url: NatsUrl) -> PillarboxError:
+    redacted_url = url.redacted
     text = describe_error(error)
     if "authorization" in text.lower() or "authentication" in text.lower():
         return AccessDeniedError(f"NATS at {redacted_url} refused the user and password, or the token: {text}.")
@@ -104,7 +106,7 @@ def translate_connect_error(error: BaseException, redacted_url: str) -> Pillarbo
     if "certificate" in text.lower() or "ssl" in text.lower() or "tls" in text.lower():
         return BrokerUnavailableError(
             f"NATS at {redacted_url}: the TLS handshake failed: {text}.",
-            fix=UNTRUSTED_FIX,
+            fix=advise_on_certificate(has_ca=url.has_ca),
         )
 
     if "connections exceeded" in text.lower():

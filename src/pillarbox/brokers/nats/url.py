@@ -46,6 +46,7 @@ class NatsUrl(NamedTuple):
     secret: Reloading[str | None]
     token: str | None
     context: Reloading[ssl.SSLContext] | None
+    has_ca: bool
     stream: str | None
     deduplicate: bool
     redacted: str
@@ -102,6 +103,7 @@ def parse_nats_url(url: str) -> NatsUrl:
         secret=secret,
         token=token,
         context=context,
+        has_ca="ca" in parts.options,
         stream=stream,
         deduplicate=parse_bool_option(parts, "deduplicate", default=False),
         redacted=parts.redacted,

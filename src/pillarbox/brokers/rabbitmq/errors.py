@@ -19,7 +19,8 @@ from pika.exceptions import (
 )
 
 from pillarbox.brokers.publishing import Cause, InvalidRow, Rejected
-from pillarbox.brokers.url import UNTRUSTED_FIX
+from pillarbox.brokers.rabbitmq.url import RabbitUrl
+from pillarbox.brokers.url import advise_on_certificate
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, PillarboxError
 from pillarbox.events.message import Message
 
@@ -85,8 +86,9 @@ def classify_channel_close(error: ChannelClosedByBroker, message: Message) -> Re
 _HANDSHAKE_FIX: Final = "Check that this is the port for TLS (usually 5671), and the URL's cert and key."
 
 
-def translate_connect_error(error: BaseException, redacted_url: str) -> PillarboxError:
+def translate_connect_error(error: BaseException, url: RabbitUrl) -> PillarboxError:
     # pika guesses the cause from the step at which the broker closed the connection, so check the broker's text first.
+    redacted_url = url.redacted
     text = describe_error(error).removeprefix("ProbableAccessDeniedError: ")
     if "connection limit" in text:
         return BrokerUnavailableError(
@@ -108,7 +110,8 @@ def translate_connect_error(error: BaseException, redacted_url: str) -> Pillarbo
 
     cause = _root_cause(error)
     if isinstance(cause, ssl.SSLError):
-        fix = UNTRUSTED_FIX if isinstance(cause, ssl.SSLCertVerificationError) else _HANDSHAKE_FIX
+        is_untrusted = isinstance(cause, ssl.SSLCertVerificationError)
+        fix = advise_on_certificate(has_ca=url.has_ca) if is_untrusted else _HANDSHAKE_FIX
         return BrokerUnavailableError(
             f"RabbitMQ at {redacted_url}: the TLS handshake failed: {describe_error(error)}.", fix=fix
         )

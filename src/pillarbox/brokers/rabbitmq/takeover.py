@@ -6,7 +6,7 @@ import time
 from typing import Final, Literal
 
 from pillarbox.brokers.rabbitmq.connection import Channel, Connection
-from pillarbox.brokers.rabbitmq.inspection import read_statistics
+from pillarbox.brokers.rabbitmq.inspection import UNACKNOWLEDGED, read_statistics
 from pillarbox.brokers.rabbitmq.url import RabbitUrl
 from pillarbox.support.text.wording import counted
 
@@ -73,8 +73,8 @@ class Takeover:
         if not self._consumers:
             return True
 
-        statistics = await read_statistics(connection, self._url, self._queue)
-        return statistics.get("consumers") == 0 and statistics.get("messages_unacknowledged") == 0
+        statistics = await read_statistics(connection, self._url, self._queue) or {}
+        return statistics.get("consumers") == 0 and statistics.get(UNACKNOWLEDGED) == 0
 
     async def _has_other_client_finished(self, connection: Connection) -> bool:
         """Return whether the previous client of a classic queue has acknowledged or returned all of its messages.
@@ -82,12 +82,18 @@ class Takeover:
         A classic queue stops counting a client that unsubscribes, although that client keeps its messages.
         Most clients shut down in this way: they unsubscribe, finish some messages, and then return the others. Only the
         management API shows those messages. It is optional for classic queues, so without it only the wait applies.
+        That is also true if RabbitMQ has no statistics.
         """
         if self._is_check_due():
             statistics = await read_statistics(connection, self._url, self._queue)
-            self._unacknowledged = statistics.get("messages_unacknowledged", self._unacknowledged)
-            if not self._unacknowledged:
+            count = (statistics or {}).get(UNACKNOWLEDGED)
+            if count == 0 or (count is None and not self._unacknowledged):
                 return True
+
+            # The last count stays valid during an outage of the API. But statistics may have been turned off for good,
+            # so they get only one more wait to return.
+            if statistics is not None:
+                self._unacknowledged = count or 0
 
         if self._unacknowledged:
             self.blocked_reason = (

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 import re
+import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -18,11 +20,15 @@ from pillarbox.errors import (
     BrokerUnavailableError,
     InvalidUrlError,
 )
+from pillarbox.support.certificates import SKIPPED_CHECKS
 
 OPTIONS: Final = ("durable", "replicas", "maxmemory_policy", *urls.TLS_OPTIONS, urls.PASSWORD_FILE)
 _EXAMPLE: Final = "redis://user:password@localhost:6379/0"
 
 Command = Sequence[str | bytes | int]
+
+# redis-py creates its own TLS context, and takes flags for it only since version 7.
+_CAN_SKIP_CHECKS: Final = "ssl_exclude_verify_flags" in inspect.signature(redis.SSLConnection).parameters
 
 
 class RedisUrl:
@@ -72,6 +78,9 @@ class RedisUrl:
         }
         if self.parts.scheme != "rediss":
             return redis.Connection(**arguments)  # type: ignore[no-untyped-call]
+
+        if _CAN_SKIP_CHECKS:
+            arguments["ssl_exclude_verify_flags"] = [SKIPPED_CHECKS]
 
         verify = urls.parse_bool_option(self.parts, "verify", default=True)
         return redis.SSLConnection(
@@ -180,7 +189,10 @@ class RedisClient:
             return BrokerUnavailableError(f"{self.name} refused a command: {text}.", fix=fix)
 
         if "certificate verify failed" in text:  # redis-py keeps only the text of the TLS error.
-            return BrokerUnavailableError(f"{self.name}: the TLS handshake failed: {text}.", fix=urls.UNTRUSTED_FIX)
+            fix = urls.advise_on_certificate(has_ca="ca" in self.url.parts.options)
+            if sys.version_info >= (3, 13) and not _CAN_SKIP_CHECKS:
+                fix += " If the error names an extension or a key identifier, upgrade redis-py to version 7 or newer."
+            return BrokerUnavailableError(f"{self.name}: the TLS handshake failed: {text}.", fix=fix)
 
         if "max number of clients" in text:
             fix = "Close unused connections, or raise the server's maxclients."

@@ -231,7 +231,7 @@ def _require_known_queues(brokers: Sequence[ResolvedBroker], receivers: Sequence
             if not matches and report.problem:  # Without a problem, the queue is just not in this broker.
                 problem = report.problem
 
-            # Without its management API, RabbitMQ does not count the messages that connected processes have fetched.
+            # Without its management API and statistics, RabbitMQ does not count the messages that were fetched.
             is_count_partial = bool(report.problem) and any(item.members for item in matches)
             if is_count_partial and not is_age_known and not _all_keep_up(receivers, consumer):
                 problem = report.problem

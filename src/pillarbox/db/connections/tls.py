@@ -23,6 +23,7 @@ from pillarbox.db.connections.credentials import resolve_credentials
 from pillarbox.db.drivers.private_sqlalchemy import get_pool_entry, wrap_connect
 from pillarbox.db.errors import connect_with_known_options
 from pillarbox.errors import ConfigError
+from pillarbox.support.certificates import create_verifying_context
 
 MYSQL_MODES: Final = {
     "disable": "DISABLED",
@@ -355,8 +356,7 @@ def _build_ssl_context(tls: Tls) -> ssl.SSLContext:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
     else:
-        context = ssl.create_default_context(cafile=options.get("ca"), capath=options.get("capath"))
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python 3.13 would reject the certificates that MySQL makes
+        context = create_verifying_context(options.get("ca"), options.get("capath"))
         context.check_hostname = tls.mode == "verify-full"
 
     if "cert" in options:

@@ -14,6 +14,8 @@ import pytest
 from sqlalchemy import Engine, make_url
 
 from pillarbox import Consumer, Received
+from pillarbox.brokers.rabbitmq import takeover
+from pillarbox.brokers.rabbitmq.inspection import open_management_api
 from pillarbox.core.consumer.running.single_fetcher import MAX_LEASE_SECONDS
 from pillarbox.core.inbox import heartbeats
 from pillarbox.core.inbox.fetch_leases import LeaseOwner
@@ -28,7 +30,7 @@ from tests.support.brokers.rabbitmq import Rabbit
 from tests.support.brokers.sqs import Sqs
 from tests.support.consumer.commands import run_command
 from tests.support.servers.rabbitmq_broker import queue_name
-from tests.support.servers.rabbitmq_management import Management, management_address, with_api
+from tests.support.servers.rabbitmq_management import Management, hiding_statistics, management_address, with_api
 
 
 @pytest.fixture
@@ -183,6 +185,28 @@ def test_an_outage_of_the_management_api_does_not_end_the_wait_for_another_clien
             wait_until(lambda: harness.notes() or caplog.text.count("could not check") == 2)
             proxy.heal()
     assert harness.notes() == ["1", "2"]
+
+
+def test_statistics_that_are_turned_off_do_not_make_the_wait_for_another_client_endless(
+    rabbit: Rabbit,
+    rabbitmq4_url: str,
+    engine: Engine,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    harness, is_turned_off = ConsumerHarness(rabbit, engine), threading.Event()
+    with hiding_statistics(rabbitmq4_url, is_turned_off.is_set) as url:
+        rabbit.broker = url
+        with waiting_for_unsubscribed_client(rabbit, harness) as consumer:
+            api = open_management_api(url)
+            wait_until(lambda: api.get("queues", queue_name(harness.source)).get("messages_unacknowledged"))
+            monkeypatch.setattr(takeover, "WAIT_SECONDS", 0.2)
+            wait_until(lambda: "still has 1 unacknowledged" in str(consumer.health().errors))
+
+            is_turned_off.set()
+            wait_until(harness.notes)
+
+    assert caplog.text.count("RabbitMQ has no statistics") == 2
 
 
 @pytest.mark.long

@@ -25,6 +25,7 @@ from pillarbox.core.consumer.handlers.decoding import Received
 from pillarbox.errors import ConfigError, RetryLaterError, WebhookFailedError
 from pillarbox.events.codec import JSON, format_utc, is_json
 from pillarbox.events.webhook_signing import decode_secrets, sign
+from pillarbox.support.certificates import create_verifying_context
 from pillarbox.support.process.dependencies import explain_missing_module
 
 with explain_missing_module("aiohttp", "send_webhooks", "pillarbox[webhooks]"):
@@ -63,7 +64,7 @@ class Endpoint:
         self._timeout = timeout
         self._tls: ssl.SSLContext | bool = True  # aiohttp's default
         if self._url.scheme != "http":
-            self._tls = ssl.create_default_context()
+            self._tls = create_verifying_context()
         self._loops_by_process_id: dict[int, LoopThread] = {}
         self._lock = threading.Lock()
 
