@@ -24,7 +24,7 @@ def test_consumer_reports_why_it_is_not_ready_then_becomes_ready_and_counts_even
     shop.add_events(20)
     assert inline.run("relay", "--until-empty", env=shop.env).code == 0
     with cli.started("consume", "stock:consumer", *HTTP_ON_ANY_PORT) as consumer:
-        consumer.until(lambda: "PB-006" in get(consumer, "/ready")[1])
+        consumer.until(lambda: '"cause": "tables-missing"' in get(consumer, "/ready")[1])
         assert (get(consumer, "/health")[0], get(consumer, "/ready")[0]) == (200, 503)
         shop.execute("ALTER TABLE away RENAME TO pillarbox_inbox_event")
         consumer.until(lambda: metric(consumer, "pillarbox_consumer_applied_total") == 20)

@@ -8,6 +8,7 @@ import urllib.request
 from pathlib import Path
 
 import pytest
+from sqlalchemy import make_url
 
 from tests.support.cli.endpoints import HTTP_ON_ANY_PORT, address, get, metric
 from tests.support.cli.processes import Cli
@@ -23,9 +24,17 @@ class QuotingPublisher(Publisher):
     capabilities = PublisherCapabilities(scheme="quoting", positions=False, headers=True)
 
     def publish(self, messages, unordered=()):
-        raise BrokerUnavailableError(f"Cannot send {messages[0].key} with {messages[0].payload}.")
+        raise BrokerUnavailableError(f"Cannot send {messages[0].key} with {messages[0].payload} [PB-008].")
 
 publisher = QuotingPublisher()
+"""
+
+APPLICATION = """
+import os
+from pillarbox import Pillarbox
+
+box = Pillarbox(os.environ["PILLARBOX_DATABASE"], broker=os.environ["PILLARBOX_BROKER"])
+box.consumer("stock", sources=["orders"]).on("order.created")(lambda event: None)
 """
 
 
@@ -51,7 +60,25 @@ def test_the_probes_report_an_outage_without_the_error_that_quotes_an_event(cli:
         relay.until(lambda: "broker is unreachable" in get(relay, "/ready")[1])
         bodies = [get(relay, path)[1] for path in ("/health", "/ready", "/metrics")]
 
-    assert not [body for body in bodies if "Cannot send" in body]
+    assert not [body for body in bodies if "Cannot send" in body or "PB-008" in body]
+    assert json.loads(bodies[1])["relays"][0]["cause"] == "broker-unavailable"
+
+
+@pytest.mark.parametrize(("command", "server"), [("run", "broker"), ("relay", "database"), ("run", "database")])
+def test_the_readiness_probe_names_a_wrong_password(
+    cli: Cli, mysql_url: str, rabbitmq4_url: str, command: str, server: str
+) -> None:
+    shop = Shop.create(mysql_url, rabbitmq4_url)
+    url = make_url(mysql_url if server == "database" else rabbitmq4_url).set(password="wrong")
+    env = shop.env | {f"PILLARBOX_{server.upper()}": url.render_as_string(hide_password=False)}
+    (cli.folder / "app.py").write_text(APPLICATION)
+
+    def list_causes() -> list[str]:
+        ready = json.loads(get(process, "/ready")[1])
+        return [part["cause"] for part in (*ready["relays"], *ready.get("consumers", ()))]
+
+    with cli.started("--app", "app:box", command, *HTTP_ON_ANY_PORT, env=env) as process:
+        process.until(lambda: list_causes() == ["access-denied"] * (2 if command == "run" else 1))
 
 
 @pytest.mark.long

@@ -22,6 +22,7 @@ from pillarbox.errors import BrokerUnavailableError, PillarboxError
 from pillarbox.events.queue_traits import QueueTraits
 from pillarbox.support.config import retry
 from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.process.health import HealthCause
 from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers")
@@ -272,6 +273,10 @@ class ThreadedSource(ABC):
             messages = [self._buffer.popleft() for _ in range(min(limit, len(self._buffer)))]
             self.buffered_bytes -= sum([len(incoming.body) for incoming in messages])
             return messages
+
+    @property
+    def outage_cause(self) -> HealthCause | None:
+        return self._outage.health_cause
 
     @property
     def outage_reason(self) -> str:

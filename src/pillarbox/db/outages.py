@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from pillarbox.errors import AccessDeniedError, BrokerError, DatabaseError, PillarboxError
+from pillarbox.support.process.health import HealthCause, find_health_cause
 from pillarbox.support.text.masking import mask_text
 
 REMINDER_INTERVAL: Final = 60.0
@@ -37,6 +38,7 @@ class OutageTracker:
     Attributes:
         reason: The message of the latest error, or an empty string if there is no outage.
         cause: The finding of `pillarbox status` for that error, such as "access-denied". None for an ordinary outage.
+        health_cause: The `Health.cause` for that error. None if the error was only a message.
 
     Example:
         >>> times = iter([0.0, 80.0, 81.0])
@@ -59,6 +61,7 @@ class OutageTracker:
         self._outage_was_logged = False
         self.reason = ""
         self.cause: str | None = None
+        self.health_cause: HealthCause | None = None
 
     def record_failure(self, error: BaseException | str, min_delay: float, cause: str | None = None) -> float:
         """Record a failed attempt, and return the delay before the next one in seconds.
@@ -74,6 +77,7 @@ class OutageTracker:
                 self._attempts = 0
 
             self._attempts += 1
+            self.health_cause = find_health_cause(error)
             self.reason = mask_text(str(error)) or type(error).__name__
             self.cause = "access-denied" if isinstance(error, AccessDeniedError) else cause
             duration = now - self._started_at
@@ -114,4 +118,5 @@ class OutageTracker:
         with self._lock:
             self._started_at = None
             self._outage_was_logged = False
+            self.health_cause = None
             self.reason, self.cause = "", None  # One statement, because other threads read both without the lock.

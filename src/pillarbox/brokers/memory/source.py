@@ -11,6 +11,7 @@ from typing import NamedTuple
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.errors import BrokerUnavailableError, SourceMissingError
 from pillarbox.events.message import Message, to_headers
+from pillarbox.support.process.health import HealthCause
 
 
 class MemoryRecord(NamedTuple):
@@ -134,6 +135,10 @@ class MemorySource:
         self._consumer = consumer
         self._sources = tuple(sources)
         self._at_latest = set[str]()
+
+    @property
+    def outage_cause(self) -> HealthCause | None:
+        return "broker-unavailable" if self._broker.unavailable else None
 
     @property
     def outage_reason(self) -> str:

@@ -29,6 +29,7 @@ from pillarbox.events.message import ID, KEY
 from pillarbox.events.queue_traits import QueueTraits
 from pillarbox.support.config import retry
 from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.process.health import HealthCause, find_health_cause
 from pillarbox.support.process.periodic import ThreadErrors
 from pillarbox.support.text.logs import get_logger
 from pillarbox.support.text.wording import shell_quote
@@ -78,7 +79,7 @@ class SqsSource:
         self._timeout = timeout
         self._queues: dict[str, Queue] = {}
         self._receivers: list[threading.Thread] = []
-        self._outages: dict[str, str] = {}
+        self._outages: dict[str, tuple[str, HealthCause | None]] = {}  # the reason and its cause, by source
         self._held: HeldMessages
         self._received_at = time.monotonic()
 
@@ -90,9 +91,14 @@ class SqsSource:
         self._closed = False
 
     @property
+    def outage_cause(self) -> HealthCause | None:
+        return next((cause for _, cause in self._outages.copy().values()), None)
+
+    @property
     def outage_reason(self) -> str:
         """Why a queue cannot be read, or an empty string."""
-        return next(iter(self._outages.copy().values()), self._extension_errors.problem)
+        reasons = (reason for reason, _ in self._outages.copy().values())
+        return next(reasons, self._extension_errors.problem)
 
     def open(self) -> None:
         """Look up the queues, and record that they belong to this consumer.
@@ -194,10 +200,12 @@ class SqsSource:
                 messages = [_to_incoming(source, delivery, message) for delivery, message in received]
             except Exception as error:  # noqa: BLE001 - if this thread ended, the queue would no longer be read
                 failures += 1
-                self._outages[source] = str(error.to_public()) if isinstance(error, RequestError) else repr(error)
+                public = error.to_public() if isinstance(error, RequestError) else None
+                reason = str(public) if public else repr(error)
+                self._outages[source] = (reason, find_health_cause(public))
                 with self._changed:
                     if not self._closed:
-                        _log.warning("consumer %s cannot receive: %s", self._consumer, self._outages[source])
+                        _log.warning("consumer %s cannot receive: %s", self._consumer, reason)
                     self._changed.wait_for(lambda: self._closed, retry.OUTAGE_RETRY.delay(failures, random.random()))
 
                 continue

@@ -17,7 +17,7 @@ from pillarbox.errors import DatabaseBusyError, PillarboxError
 from pillarbox.ops.telemetry.metrics import ConsumerCollector, RelayMonitor
 from pillarbox.ops.telemetry.server import ListenAddress, monitoring_routes, serve
 from pillarbox.support.process.background_work import create_thread
-from pillarbox.support.process.health import Health
+from pillarbox.support.process.health import Health, HealthCause, find_health_cause
 from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -71,15 +71,19 @@ class _DatabaseProbe:
         self._pool = self._stack.enter_context(shared_pool(runtime.database_for_probe()))
         self._effects_in_doubt: int | None = None
         self._error = ""
+        self._cause: HealthCause | None = None
 
     def health(self) -> Health:
         health = self._runtime.health()
         health = health._replace(details={**health.details, "effects_in_doubt": self._effects_in_doubt})
 
         error = self._error
-        if error and health.ready:
-            return health._replace(ready=False, problems=(HAS_ERRORS,), errors=(error,))
-        return health
+        if not error:
+            return health
+
+        if health.ready:
+            health = health._replace(ready=False, problems=(HAS_ERRORS,), errors=(error,))
+        return health._replace(cause=health.cause or self._cause)
 
     def run(self) -> None:
         while not self.stopped.is_set():
@@ -92,6 +96,7 @@ class _DatabaseProbe:
                 text = str(error) if isinstance(error, PillarboxError) else f"cannot connect: {type(error).__name__}"
                 if not self._error:
                     _log.warning("consumer %s is not ready: %s", self._runtime.name, text)
+                self._cause = find_health_cause(error)
                 self._effects_in_doubt, self._error = None, text
 
             self.stopped.wait(PROBE_INTERVAL_SECONDS)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import io
 import json
-import re
 import socket
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -38,8 +37,6 @@ MAX_REQUEST_BYTES: Final = 32 * 1024
 """The limit for the request line and all headers together. A body is never read. Python's own limit is 6 MB."""
 
 _MAX_DISCARDED_BYTES: Final = 8 * 1024 * 1024
-
-_ERROR_CODE: Final = re.compile(r"(?<=\[)PB-\d{3}(?=\])")
 
 
 class Response(NamedTuple):
@@ -106,12 +103,12 @@ def monitoring_routes(monitor: RelayMonitor, consumers: Sequence[ConsumerCollect
 
 
 def _describe_health(health: Health) -> dict[str, Any]:
-    """Return what anyone who reaches the port may read. An error can quote an event, so only its code is included."""
+    """Return what anyone who reaches the port may read. An error can quote an event, so only its cause is included."""
     return {
         "live": health.live,
         "ready": health.ready,
         "problems": health.problems,
-        "error_codes": sorted({code for error in health.errors for code in _ERROR_CODE.findall(error)}),
+        "cause": health.cause,
         "details": health.details,
     }
 

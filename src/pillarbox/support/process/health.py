@@ -1,7 +1,27 @@
 """The result of a health check, which relays and consumers both report."""
 
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Final, Literal, NamedTuple
+
+from pillarbox.errors import (
+    AccessDeniedError,
+    BrokerUnavailableError,
+    DatabaseUnavailableError,
+    SchemaMismatchError,
+    TablesMissingError,
+)
+
+HealthCause = Literal[
+    "access-denied", "database-unavailable", "broker-unavailable", "wrong-broker", "tables-missing", "tables-outdated"
+]
+
+_CAUSES_BY_ERROR: Final[dict[type[Exception], HealthCause]] = {
+    AccessDeniedError: "access-denied",
+    DatabaseUnavailableError: "database-unavailable",
+    BrokerUnavailableError: "broker-unavailable",
+    TablesMissingError: "tables-missing",
+    SchemaMismatchError: "tables-outdated",
+}
 
 
 class Health(NamedTuple):
@@ -14,6 +34,9 @@ class Health(NamedTuple):
         details: Additional values for operators. The keys can change in any release.
         errors: The messages of the current errors, such as those from the database and the broker. They can quote a
             payload or an ordering key, so do not serve them without a login.
+        cause: The cause of an outage: `"access-denied"`, `"database-unavailable"`, `"broker-unavailable"`,
+            `"wrong-broker"`, `"tables-missing"` or `"tables-outdated"`. Anyone may see it. None if there is no outage,
+            or if it has another cause.
 
     Example:
         health = consumer.health()
@@ -25,3 +48,12 @@ class Health(NamedTuple):
     problems: tuple[str, ...] = ()
     details: Mapping[str, object] = {}
     errors: tuple[str, ...] = ()
+    cause: HealthCause | None = None
+
+
+def find_health_cause(error: object) -> HealthCause | None:
+    """Return the cause of an outage from the error's class. Its message is not used, because it can quote an event."""
+    for error_class, cause in _CAUSES_BY_ERROR.items():
+        if isinstance(error, error_class):
+            return cause
+    return None

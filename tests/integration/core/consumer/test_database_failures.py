@@ -89,6 +89,7 @@ def test_outage_during_a_handler_does_not_count_as_an_attempt(
     with consumer.start() as running:
         running.wait_until(lambda: has_tried_to_write.is_set() and consumer.health().errors, WAIT)
         assert "ann@example.org" not in str(consumer.health()), "health checks must not quote a handler's values"
+        running.wait_until(lambda: consumer.health().cause == "database-unavailable", WAIT)
         proxied.proxy.heal()
         proxied.harness.wait_until_finished(running, consumer, 1)
     assert (len(attempts), len(proxied.harness.effects())) == (2, 1)

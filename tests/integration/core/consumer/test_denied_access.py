@@ -165,6 +165,7 @@ def assert_not_ready_until_granted(access: Access, consumer: Consumer) -> None:
 
     wait_until(lambda: has_reason(consumer.health().errors), WAIT, lambda: f"the reason in {consumer.health()}")
     wait_until(is_reported_by_status, WAIT, "the finding")
+    wait_until(lambda: consumer.health().cause == "access-denied", WAIT, lambda: f"the cause in {consumer.health()}")
     assert consumer.health().live
     access.grant()
     access.send(3)

@@ -31,6 +31,7 @@ def proxied(url: str) -> Iterator[tuple[FaultProxy, str]]:
 
 
 def assert_not_ready_during_outage(proxy: FaultProxy, database: str, broker: str, source: str) -> None:
+    cause = "database-unavailable" if urlsplit(database).port == proxy.port else "broker-unavailable"
     Shop.create(database, broker)
     consumer = Consumer("stock", database=database, broker=broker, sources=[source])
 
@@ -46,6 +47,7 @@ def assert_not_ready_during_outage(proxy: FaultProxy, database: str, broker: str
         proxy.refuse()
         proxy.cut()
         running.wait_until(lambda: http.get("/ready").status_code == 503, 50)
+        running.wait_until(lambda: http.get("/ready").json()["consumers"][0]["cause"] == cause, 50)
         assert http.get("/health").status_code == 200
         proxy.heal()
         running.wait_until(lambda: http.get("/ready").status_code == 200, 50)

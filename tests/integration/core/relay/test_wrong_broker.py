@@ -75,7 +75,7 @@ def check_refusal_and_switch(harness: OutboxHarness, folder: Path) -> None:
             assert not finding.commands  # `switch-broker` would stop the relay that works
             add_to_many_partitions(harness)
             wait_until(lambda: harness.states() == {"SENT": 40})
-            assert (new.stats.acquired, new.health().ready) == (0, False)
+            assert (new.stats.acquired, new.health().ready, new.health().cause) == (0, False, "wrong-broker")
 
             options = [
                 "--database",

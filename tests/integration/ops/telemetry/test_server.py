@@ -69,12 +69,13 @@ def test_health_and_readiness_are_reported_separately(relays: FakeRelays, addres
     assert get(address, "/health")[0] == 503
 
 
-def test_the_probes_show_the_code_of_an_error_but_not_its_message(relays: FakeRelays, address: ListenAddress) -> None:
-    relays.health = Health(True, False, errors=("[PB-008] Access denied for ann@example.org.",))
+def test_the_probes_show_an_outages_cause_but_not_its_error(relays: FakeRelays, address: ListenAddress) -> None:
+    relays.health = Health(True, False, errors=("[PB-999] is from ann@example.org.",), cause="access-denied")
 
     for path in ("/health", "/ready"):
         _, body = get(address, path)
-        assert json.loads(body)["relays"][0]["error_codes"] == ["PB-008"]
+        assert json.loads(body)["relays"][0]["cause"] == "access-denied"
+        assert b"999" not in body
         assert b"ann@example.org" not in body
 
 

@@ -85,7 +85,7 @@ def test_relay_is_not_ready_at_any_moment_of_an_outage(form: OutboxForm, outbox:
 
     def observe() -> bool:
         health = relay.health()
-        seen.add((relay.broker_reachable, health.live, health.ready, health.details["state"]))
+        seen.add((relay.broker_reachable, health.live, health.ready, health.details["state"], health.cause))
         return broker.connections + broker.calls >= 20
 
     with running(relay):
@@ -95,7 +95,15 @@ def test_relay_is_not_ready_at_any_moment_of_an_outage(form: OutboxForm, outbox:
         broker.down = False
         wait_until(lambda: len(broker.arrived) == 20 and relay.broker_reachable and relay.health().ready)
 
-    assert seen == {(False, True, False, "broker-outage")}
+        assert relay.health().cause is None
+
+    assert seen == {(False, True, False, "broker-outage", "broker-unavailable")}
+
+
+def test_health_names_a_refused_login_as_the_cause(form: OutboxForm, outbox: MemoryOutbox) -> None:
+    relay = form.apply(make_relay(outbox, Broker(AccessDeniedError("the password is wrong"))))
+    with running(relay):
+        wait_until(lambda: relay.health().cause == "access-denied", 10)
 
 
 def test_messages_are_sent_when_their_broker_returns_and_not_at_their_next_retry(

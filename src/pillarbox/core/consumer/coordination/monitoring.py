@@ -24,7 +24,7 @@ from pillarbox.core.consumer.transactions.inbox_transaction import (
 from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.message import OCCURRED_AT
 from pillarbox.support.process.background_work import application_work
-from pillarbox.support.process.health import Health
+from pillarbox.support.process.health import Health, HealthCause
 from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -102,6 +102,7 @@ class LoopState(NamedTuple):
         seconds_overdue: The longest time for which a handler has kept running although it was interrupted.
         free_workers: The workers that could run the backlog of another process.
         seconds_behind: For how long this process has had a backlog that it could share, or 0.
+        cause: The cause of an outage, if it is known.
     """
 
     seconds_since_poll: float | None
@@ -111,6 +112,7 @@ class LoopState(NamedTuple):
     seconds_overdue: float = 0.0
     free_workers: int = 0
     seconds_behind: float = 0.0
+    cause: HealthCause | None = None
 
 
 def evaluate_health(state: LoopState, now: datetime, *, running: bool, paused: bool) -> Health:
@@ -136,7 +138,8 @@ def evaluate_health(state: LoopState, now: datetime, *, running: bool, paused: b
     ages = [event_age(incoming, now) for incoming in state.buffered]
     lag = max([0.0, *ages])
     details = {"paused": paused, "buffered": len(state.buffered), "lag_seconds": lag}
-    return Health(live=live, ready=not problems, problems=tuple(problems), details=details, errors=errors)
+    cause = state.cause if errors else None
+    return Health(live=live, ready=not problems, problems=tuple(problems), details=details, errors=errors, cause=cause)
 
 
 def event_age(incoming: IncomingMessage, now: datetime) -> float:

@@ -22,6 +22,7 @@ from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import DatabaseError
 from pillarbox.events.codec import error_text
 from pillarbox.support.config import retry
+from pillarbox.support.process.health import HealthCause, find_health_cause
 from pillarbox.support.text.logs import LogRateLimiter, get_logger
 from pillarbox.support.text.masking import mask_text
 
@@ -133,10 +134,22 @@ class InternalErrors:
 # Outages of the database
 
 
+_CAUSES_BY_KIND: Final[dict[ErrorKind, HealthCause]] = {
+    ErrorKind.ACCESS_DENIED: "access-denied",
+    ErrorKind.UNAVAILABLE: "database-unavailable",
+    ErrorKind.READ_ONLY: "database-unavailable",
+    ErrorKind.LOCK_CONFLICT: "database-unavailable",
+    ErrorKind.NO_DATABASE: "tables-missing",
+    ErrorKind.NO_TABLE: "tables-missing",
+    ErrorKind.NO_COLUMN: "tables-outdated",
+}
+
+
 class DatabaseOutage:
     """Logs an outage once for all workers, and calculates the backoff. Any thread may use it.
 
     Attributes:
+        cause: The cause of the current outage, if it is known.
         last_failure_at: The monotonic time of the latest failure, even if that outage has ended.
         last_unavailable_at: The same, but without lock conflicts. They show that the database is busy, not that it is
             unavailable, and a handler may hold the lock itself.
@@ -145,6 +158,7 @@ class DatabaseOutage:
     def __init__(self, consumer: str, monotonic: Callable[[], float]) -> None:
         self._tracker = OutageTracker(_log, f"consumer {consumer}", "the database", monotonic)
         self._monotonic = monotonic
+        self.cause: HealthCause | None = None
         self._failures = 0
         self._started_at = self.last_failure_at = self.last_unavailable_at = -inf
 
@@ -161,7 +175,9 @@ class DatabaseOutage:
     def record_failure(self, error: BaseException) -> float:
         """Record a failure, and return the seconds to wait before the next try."""
         self.last_failure_at = self._monotonic()
-        if classify_error(error) is not ErrorKind.LOCK_CONFLICT:
+        kind = classify_error(error)
+        self.cause = find_health_cause(error) or _CAUSES_BY_KIND.get(kind)
+        if kind is not ErrorKind.LOCK_CONFLICT:
             self.last_unavailable_at = self.last_failure_at
 
         if not self._failures:
@@ -173,6 +189,7 @@ class DatabaseOutage:
 
     def record_success(self) -> None:
         self._failures = 0
+        self.cause = None
         self._tracker.record_success()
 
 

@@ -210,6 +210,7 @@ class ConsumerLoop:
         outages = (self._database_outage.reason, context.outage.reason, self._poller.outage_reason)
         failing_threads = (context.heartbeat_problem, self._renewer.errors.problem, self._watchdog.errors.problem)
         errors = [*outages, *state.errors, context.internal_errors.problem, *failing_threads]
+        cause = self._database_outage.cause or context.outage.health_cause or self._poller.outage_cause
         since_poll = context.clock.monotonic() - self._poller.polled_at
         overdue = self._watchdog.seconds_overdue()
-        return state._replace(seconds_since_poll=since_poll, errors=errors, seconds_overdue=overdue)
+        return state._replace(seconds_since_poll=since_poll, errors=errors, seconds_overdue=overdue, cause=cause)

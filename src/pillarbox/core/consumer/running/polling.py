@@ -17,6 +17,7 @@ from pillarbox.core.consumer.reporting.stats import ConsumerStats
 from pillarbox.db.outages import is_transient
 from pillarbox.errors import BrokerError
 from pillarbox.support import faultpoints
+from pillarbox.support.process.health import HealthCause
 from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -78,6 +79,10 @@ class Poller:
         self._revocation_check_seconds = REVOCATION_CHECK_SECONDS * max(1.0, queue.max_messages / 500)
         self._revocations_checked_at = self._reopen_at = 0.0
         self.polled_at = self._monotonic()
+
+    @property
+    def outage_cause(self) -> HealthCause | None:
+        return getattr(self._source, "outage_cause", None)  # Only the built-in sources have it.
 
     @property
     def outage_reason(self) -> str:

@@ -23,6 +23,7 @@ from pillarbox.db.connections.sharing import SharedPool, shared_pool
 from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import DatabaseBusyError, PillarboxError
 from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.process.health import HealthCause
 from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -54,6 +55,10 @@ class SingleFetcher:
         source.keep_order(self)
 
     # Source
+
+    @property
+    def outage_cause(self) -> HealthCause | None:
+        return getattr(self._source, "outage_cause", None) or self._outage.health_cause
 
     @property
     def outage_reason(self) -> str:
