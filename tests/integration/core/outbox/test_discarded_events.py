@@ -370,6 +370,17 @@ def test_a_lost_event_is_reported_inside_a_tests_outer_transaction(
     assert str(event_id) in error
 
 
+@ON_SQLITE
+def test_an_event_that_a_sessions_savepoint_discards_is_reported_although_the_outer_transaction_commits(
+    engine: Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    with engine.begin() as connection, Session(connection, join_transaction_mode="create_savepoint") as session:
+        event_id = add_after_the_commit(session)
+
+    (error,) = list_errors(caplog)
+    assert event_id in error
+
+
 def write_after_another_session_has_ended(session: Session) -> None:
     add(session)
     with Session(session.get_bind()) as other:
