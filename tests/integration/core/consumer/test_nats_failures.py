@@ -27,6 +27,7 @@ from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, SourceMissingError
 from pillarbox.events.destination import Topic
+from pillarbox.testing.delivery import may_receive
 from pillarbox_lab.brokers import make_source
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, make_message, write_effect
 from pillarbox_lab.conformance.source_harness import SourceHarness, fetch, ids, receives_nothing
@@ -359,8 +360,8 @@ def test_one_consumer_reads_wildcards_and_several_subjects_of_a_stream(nats: Nat
     def handle(event: Received[Thing]) -> None:
         seen.append(f"{event.source} {event.payload.n}")
 
-    assert runtime_of(consumer).may_receive(f"{name}.orders.created")
-    assert not runtime_of(consumer).may_receive(f"{name}.other")
+    assert may_receive(runtime_of(consumer), f"{name}.orders.created")
+    assert not may_receive(runtime_of(consumer), f"{name}.other")
     nats.send([make_message(f"{name}.orders.{kind}", n) for n, kind in enumerate(["created", "paid", "sent"])])
     nats.send([make_message(plain, 3), make_message(f"{name}.other", 4)])
     with consumer.start() as running:

@@ -157,6 +157,7 @@ import os, signal, sys
 from sqlalchemy.orm import Session
 from pillarbox import Consumer, Received
 from pillarbox.core.consumer.consumer import runtime_of
+from pillarbox.testing.delivery import deliver
 from pillarbox_lab.conformance.consumer_harness import make_message, write_effect
 
 url, name, event_id = sys.argv[1:]
@@ -168,7 +169,7 @@ def handle(event: Received, session: Session):
     session.connection().connection.commit()
     os.kill(os.getpid(), signal.SIGKILL)
 
-runtime_of(consumer).deliver([make_message("things", event_id=event_id)])
+deliver(runtime_of(consumer), [make_message("things", event_id=event_id)])
 """
 
 
