@@ -28,7 +28,7 @@ from pillarbox.errors import DeliveryLimitError, InvalidConsumerError
 from pillarbox.events.message import ID, KEY
 from pillarbox.events.queue_traits import QueueTraits
 from pillarbox.support.config import retry
-from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.process.background_work import SQS_CLOSING_THREAD_NAME, create_thread
 from pillarbox.support.process.health import HealthCause, find_health_cause
 from pillarbox.support.process.periodic import ThreadErrors
 from pillarbox.support.text.logs import get_logger
@@ -163,7 +163,7 @@ class SqsSource:
         # A waiting request can still receive messages, which its thread then releases. If the process exited before
         # that, they would stay hidden for the visibility timeout. Python waits for a non-daemon thread.
         with suppress(RuntimeError):  # The interpreter is already shutting down.
-            create_thread(target=close_after_receivers, name="pillarbox-sqs-close", daemon=False).start()
+            create_thread(target=close_after_receivers, name=SQS_CLOSING_THREAD_NAME, daemon=False).start()
 
     def _look_up_queue(self, source: str) -> None:
         self._queues[source] = describe_queue(self._client, source, self._client.url.account)

@@ -13,6 +13,9 @@ from contextvars import ContextVar
 from importlib import import_module
 from typing import Any, Final
 
+SQS_CLOSING_THREAD_NAME: Final = "pillarbox-sqs-close"
+"""A command waits for this thread without a timeout. It ends after a long poll, and releases that poll's messages."""
+
 _is_background_work: Final = ContextVar("pillarbox.is_background_work", default=False)
 
 
