@@ -29,6 +29,20 @@ def test_orphans_are_counted_requeued_with_an_audit_record_and_published(inline:
     assert shop.rows("SELECT action, acted_by, reason FROM pillarbox_repair") == [("requeue", "ann", "deleted")] * 3
 
 
+def test_named_events_are_published_again_with_include_unapplied(inline: Inline, shop: Shop) -> None:
+    first, second, _unnamed = shop.add_events(3)
+    shop.send_all()
+    requeue = ("requeue", "--include-unapplied", first, second, second.upper())
+
+    assert inline.run("requeue", "--include-unapplied", env=shop.env).assert_stderr("event IDs or --file").code == 2
+    assert inline.run(*requeue, env=shop.env).assert_stderr("pass --yes").code == 2
+    assert states(shop) == {"SENT": 3}
+
+    assert inline.run(*requeue, "--yes", "--json", env=shop.env).json["requeued"] == 2
+    assert inline.run(*requeue, "--yes", "--json", env=shop.env).json["requeued"] == 0  # They are still queued.
+    assert inline.run("relay", "--until-empty", "--json", env=shop.env).json["sent"] == 2
+
+
 def test_file_with_a_malformed_last_line_changes_nothing(inline: Inline, shop: Shop) -> None:
     lines = [f'{{"kind":"orphan","event_id":"{event_id}"}}' for event_id in shop.add_events(250)]
     shop.execute("DELETE FROM pillarbox_ready")

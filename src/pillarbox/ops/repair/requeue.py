@@ -67,6 +67,14 @@ def find_orphans_by_id(transactions: Transactions, event_ids: Iterable[str]) -> 
     return find_listed(transactions, [Discrepancy(DiscrepancyKind.ORPHAN, event_id) for event_id in event_ids])
 
 
+def find_sent_or_orphaned(transactions: Transactions, event_ids: Iterable[str]) -> Batches:
+    """Yield the deliveries of these events that were published or are orphans."""
+    unique_ids = list(dict.fromkeys(event_ids))
+    for chunk in chunked(unique_ids, _BATCH_SIZE):
+        deliveries = transactions.read(partial(_read_unerased_deliveries, event_ids=chunk))
+        yield [delivery for delivery in deliveries if delivery.state in ("SENT", "ORPHAN")]
+
+
 def count_old(transactions: Transactions, batches: Batches) -> int:
     """Apply `count_old_events` to the result of `find_orphans` or `find_listed`."""
     count = 0
@@ -103,13 +111,17 @@ def requeue(
     return RequeueResult(matched, requeued, examples)
 
 
+def _read_unerased_deliveries(connection: Connection, event_ids: Iterable[str]) -> Sequence[DeliveryState]:
+    rows = events.get_by_event_ids(connection, list(event_ids))
+    return read_deliveries(connection, sorted(row for row in rows if not row.is_erased))
+
+
 def _read_requeueable_deliveries(connection: Connection, discrepancies: Sequence[Discrepancy]) -> list[DeliveryState]:
     receipts = {(listed.event_id, listed.destination_no, listed.sent_at) for listed in discrepancies}
-    rows = events.get_by_event_ids(connection, list({listed.event_id for listed in discrepancies}))
-    not_erased = sorted(row for row in rows if not row.is_erased)
+    event_ids = {listed.event_id for listed in discrepancies}
 
     requeueable = []
-    for delivery in read_deliveries(connection, not_erased):
+    for delivery in _read_unerased_deliveries(connection, event_ids):
         receipt = (delivery.event.event_id, delivery.destination_no, delivery.at)
         has_listed_receipt = delivery.state == "SENT" and receipt in receipts
         if delivery.state == "ORPHAN" or has_listed_receipt:
