@@ -50,6 +50,14 @@ class TaskApplication(ABC):
     def connect(self, timeout: float) -> AbstractContextManager[Send]:
         """Connect to the broker for the duration of a ``with`` block. ``timeout`` is the seconds for each answer."""
 
+    def is_set_up_for_outbox(self) -> bool:
+        """Return True if the application's own configuration shows that it will send tasks through the outbox."""
+        return False
+
+    def acknowledges_early(self) -> bool:
+        """Return True if its workers, by default, acknowledge a task before they run it."""
+        return False
+
     @abstractmethod
     def open_redis_client(self, timeout: float) -> AbstractContextManager[Any]:
         """Provide a redis-py client for the broker's primary server. The type of ``identity`` must be ``redis``."""

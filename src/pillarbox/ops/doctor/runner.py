@@ -78,6 +78,7 @@ CHECKS: Final = (
     brokers.nats_streams,
     consumers.consumer_order,
     tasks.task_brokers,
+    tasks.task_acknowledgment,
 )
 """All checks, in the order in which the documentation lists them."""
 

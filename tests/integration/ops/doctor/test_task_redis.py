@@ -9,7 +9,7 @@ from dramatiq.brokers.redis import RedisBroker
 from sqlalchemy.orm import Session
 
 from pillarbox.frameworks import dramatiq
-from pillarbox.frameworks.celery import delay
+from pillarbox.frameworks.celery import configure, delay
 from pillarbox.ops.doctor import Options, examine
 from pillarbox.support.config import Config
 from pillarbox_lab.proxy import FaultProxy
@@ -71,11 +71,37 @@ def test_with_events_a_task_broker_is_checked_once_it_has_tasks(doctor: DoctorHa
     assert not examine(Config(**doctor.settings), Options(only=["redis-settings"])).results
 
     with Session(doctor.engine) as session, session.begin():
-        delay(session, app.signature("bill"))
+        delay(session, celery_app(redis.url).signature("bill"))  # as in another process
     doctor.assert_verdict("redis-settings", "fail", "celery:shop: appendonly is off")
 
     doctor.settings["broker"] = "redis://127.0.0.1:1"
     doctor.assert_verdict("redis-settings", "fail", "celery:shop: appendonly is off")
+
+
+@pytest.mark.parametrize("framework", ["django", "sqlalchemy"])
+def test_an_application_that_is_set_up_for_the_outbox_is_checked_before_its_first_task(
+    doctor: DoctorHarness, redis: OwnRedis, framework: str
+) -> None:
+    app = celery_app(redis.url)
+    if framework == "django":
+        app.task_cls = "pillarbox.frameworks.django.celery:OutboxTask"
+    else:
+        configure(app)
+
+    redis.client.config_set("appendonly", "no")
+    doctor.settings |= {"broker": "database", "tasks": [app]}
+    doctor.assert_verdict("redis-settings", "fail", "celery:shop: appendonly is off")
+
+
+def test_celery_without_late_acknowledgment_causes_a_warning(doctor: DoctorHarness) -> None:
+    app = celery_app("amqp://127.0.0.1:1")
+    doctor.settings |= {"broker": "database", "tasks": [app]}
+    assert not examine(Config(**doctor.settings), Options(only=["task-acknowledgment"])).results
+
+    configure(app)
+    doctor.assert_verdict("task-acknowledgment", "warn", "celery:shop: task_acks_late is off")
+    app.conf.task_acks_late = True
+    doctor.assert_verdict("task-acknowledgment", "pass")
 
 
 def test_with_sentinel_the_primary_is_checked(doctor: DoctorHarness, redis: OwnRedis, tmp_path: Path) -> None:

@@ -6,13 +6,11 @@ from collections.abc import Iterator
 from concurrent.futures import Future
 from typing import TYPE_CHECKING
 
-from pillarbox.brokers.tasks.discovery import load_applications
 from pillarbox.brokers.tasks.publisher import TaskApplication
-from pillarbox.core.relay.sql.broker_registry import read_task_brokers
-from pillarbox.errors import BrokerError, BrokerUnavailableError, ObjectImportError
+from pillarbox.errors import BrokerError, BrokerUnavailableError
 from pillarbox.ops.doctor.checks import failed, passed, unknown, warned
-from pillarbox.ops.doctor.checks.tasks import find_applications_in_use
-from pillarbox.ops.doctor.context import REQUEST_TIMEOUT, CannotCheckError, CheckContext
+from pillarbox.ops.doctor.checks.tasks import list_applications_in_use
+from pillarbox.ops.doctor.context import REQUEST_TIMEOUT, CheckContext
 from pillarbox.ops.doctor.report import Evidence
 from pillarbox.support.process.background_work import create_thread
 
@@ -22,18 +20,7 @@ if TYPE_CHECKING:
 
 def list_applications_on_redis(context: CheckContext) -> list[TaskApplication]:
     """Return the applications that send tasks through the outbox to Redis."""
-    try:
-        applications = load_applications(context.config.tasks)
-    except ObjectImportError as error:
-        raise CannotCheckError(error.message, error.fix) from error
-
-    on_redis = {name: application for name, application in applications.items() if application.identity.type == "redis"}
-    if not on_redis:
-        return []
-
-    records = context.outbox.query_tables(read_task_brokers, on_redis)
-    in_use = find_applications_in_use(context, on_redis, records)
-    return [on_redis[name] for name in sorted(on_redis) if name in in_use]
+    return [application for application in list_applications_in_use(context) if application.identity.type == "redis"]
 
 
 def check_task_redis(context: CheckContext, application: TaskApplication) -> Iterator[Evidence]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import closing
 
 from pillarbox.brokers.tasks.discovery import load_applications
@@ -11,7 +11,7 @@ from pillarbox.core.relay.sql.broker_registry import TaskBrokers, check_task_bro
 from pillarbox.errors import BrokerError, BrokerMismatchError, ObjectImportError
 from pillarbox.events.destination import is_task, split_task_destination
 from pillarbox.ops.doctor.checks import check, failed, passed, unknown, warned
-from pillarbox.ops.doctor.context import REQUEST_TIMEOUT, CheckContext, NotApplicableError
+from pillarbox.ops.doctor.context import REQUEST_TIMEOUT, CannotCheckError, CheckContext, NotApplicableError
 from pillarbox.ops.doctor.report import Evidence
 from pillarbox.support.text.i18n import gettext
 
@@ -32,7 +32,7 @@ def task_brokers(context: CheckContext) -> Iterator[Evidence]:
         return
 
     records = context.outbox.query_tables(read_task_brokers, applications)
-    in_use = find_applications_in_use(context, applications, records)
+    in_use = _find_names_in_use(context, applications, records)
     if not in_use:
         raise NotApplicableError("the outbox has no tasks")
 
@@ -44,13 +44,58 @@ def task_brokers(context: CheckContext) -> Iterator[Evidence]:
             yield unknown(text, "export PILLARBOX_TASKS=MODULE  # as for `celery -A`; every relay needs it too")
 
 
-def find_applications_in_use(context: CheckContext, configured: Iterable[str], records: TaskBrokers) -> set[str]:
-    """Return the names of the applications that send tasks through the outbox."""
+@check(
+    title=gettext("A task survives a crash of its worker"),
+    why=gettext("By default, Celery acknowledges a task before it runs, so a crash of the worker loses it."),
+)
+def task_acknowledgment(context: CheckContext) -> Iterator[Evidence]:
+    """Read the setting `task_acks_late` of each Celery application that sends tasks through the outbox.
+
+    This reads the settings of this process, and not those of your workers. It does not see the option `acks_late` of
+    a single task. Dramatiq always acknowledges a task after it has run.
+    """
+    applications = list_applications_in_use(context)
+    if not applications:
+        raise NotApplicableError("no application in the setting `tasks` uses the outbox")
+
+    for application in applications:
+        if application.acknowledges_early():
+            yield warned(
+                f"{application.name}: task_acks_late is off, so a worker that crashes loses the tasks that it runs",
+                "Turn on Celery's task_acks_late and task_reject_on_worker_lost. A task can then run twice.",
+            )
+        else:
+            yield passed(f"{application.name}: a task is acknowledged after it has run")
+
+
+def list_applications_in_use(context: CheckContext) -> list[TaskApplication]:
+    """Return the applications in the setting `tasks` that send tasks through the outbox."""
+    try:
+        applications = load_applications(context.config.tasks)
+    except ObjectImportError as error:
+        raise CannotCheckError(error.message, error.fix) from error
+
+    if not applications:
+        return []
+
+    records = context.outbox.query_tables(read_task_brokers, applications)
+    in_use = _find_names_in_use(context, applications, records)
+    return [applications[name] for name in sorted(applications) if name in in_use]
+
+
+def _find_names_in_use(
+    context: CheckContext, configured: Mapping[str, TaskApplication], records: TaskBrokers
+) -> set[str]:
+    """Return the names of the applications that send tasks through the outbox, even if `configured` lacks them."""
     names = (destination.name for destination in context.recent_destinations)
-    with_recent_tasks = {split_task_destination(name)[0] for name in names if is_task(name)}
+    in_use = {split_task_destination(name)[0] for name in names if is_task(name)}
 
     # Django finds a project's Celery application even if it sends only events through the outbox.
-    return with_recent_tasks | {name for name in configured if name in records or not context.config.broker}
+    for name, application in configured.items():
+        if name in records or not context.config.broker or application.is_set_up_for_outbox():
+            in_use.add(name)
+
+    return in_use
 
 
 def _check_application(context: CheckContext, application: TaskApplication, records: TaskBrokers) -> Evidence:
