@@ -257,6 +257,29 @@ def test_without_its_database_a_task_is_sent_again_whatever_its_class_does(engin
         assert connection.SimpleQueue(tmp_path.name).get_nowait().headers["id"] == "t-1"
 
 
+@pytest.mark.filterwarnings("ignore:Exception raised outside body", "ignore:.*task_acks_late")
+def test_a_task_that_is_already_acknowledged_fails_if_it_cannot_be_sent_again(app):
+    app.conf.task_publish_retry = False
+    app.conf.broker_transport_options = {"max_retries": 0}
+
+    @app.task(acks_late=False, shared=False)
+    @once("stock", sessionmaker(create_engine("postgresql+psycopg://127.0.0.1:1/shop")))
+    def reserve(): ...
+
+    with pytest.raises(kombu.exceptions.OperationalError):
+        run_as_worker(reserve, delivery_info={})
+
+
+def test_the_refusal_of_replace_does_not_claim_that_the_task_has_once(app):
+    @app.task(name="dispatch", bind=True, shared=False)
+    def dispatch(self):
+        app.tasks["double"].run(1)
+        return self.replace(app.tasks["double"].si(4))
+
+    with pytest.raises(errors.InvalidConsumerError, match=r"dispatch cannot call replace\(\) during or after a func"):
+        dispatch.apply(throw=True)
+
+
 def test_only_a_task_without_once_can_be_replaced_even_in_eager_mode(app, engine):
     def forward(self):
         return self.replace(app.tasks["double"].si(4))

@@ -17,7 +17,7 @@ from celery import Signature, Task, current_task, signals, states
 from celery.backends.base import Backend, BaseKeyValueStoreBackend, DisabledBackend
 from celery.backends.redis import RedisBackend
 from celery.backends.rpc import RPCBackend
-from celery.exceptions import Ignore, Retry, SoftTimeLimitExceeded
+from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded
 
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.errors import DatabaseError, InvalidConsumerError, PillarboxWarning
@@ -155,7 +155,22 @@ def _raise_ignore(result: Any) -> Any:
 def _send_again(task: Task) -> None:
     """Send the task straight to the broker. Its class may override ``apply_async`` to use the failing database."""
     signature = task.signature_from_request(countdown=DATABASE_RETRY_SECONDS, retries=task.request.retries)
-    Task.apply_async(task, signature.args, signature.kwargs, **signature.options)
+    try:
+        Task.apply_async(task, signature.args, signature.kwargs, **signature.options)
+    except Exception as error:
+        if not task.acks_late:  # The broker no longer has the task. `Reject` would hide that it has failed.
+            raise
+
+        reason = f"@once could neither commit the task nor send it again: {type(error).__name__}: {error}"
+        raise _ReturnToBroker(reason, requeue=True) from error
+
+
+class _ReturnToBroker(Reject, Ignore):  # type: ignore[misc]
+    """Makes the worker return a task to its broker. After an ordinary exception, it would acknowledge the task.
+
+    Celery treats this as ``Reject``. But ``autoretry_for=(Exception,)`` would catch that, fail to send the retry, and
+    then discard the task. It does not catch ``Ignore``.
+    """
 
 
 def _find_time_limit(error: BaseException | None) -> BaseException | None:
@@ -203,8 +218,8 @@ class _ReplaceGuard:
     def __call__(self, signature: Signature) -> Any:
         if _find_delivery() is not None:
             raise InvalidConsumerError(
-                f"{current_task.name} has @once, so it cannot call replace(). The replacement would be sent before"
-                " the commit, and with the same task ID, so it could be skipped as a duplicate.",
+                f"{current_task.name} cannot call replace() during or after a function with @once. The replacement"
+                " would have the same task ID, so it could be skipped as a duplicate.",
                 fix="Send the next task with Pillarbox's delay(), or make both tasks steps of a chain.",
             )
         return self._on_replace(signature)
