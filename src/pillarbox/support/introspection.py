@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import sys
-import traceback
 from collections.abc import Callable
 
 
@@ -34,8 +33,11 @@ def has_mocked_method(owner: object, *names: str) -> bool:
     return any(is_mock(getattr(holder, name, None)) for holder in holders for name in names)
 
 
-def is_called_from(*functions: Callable[..., object]) -> bool:
-    """Return True if one of the functions is on the current thread's call stack. Their decorators do not count."""
-    codes = [getattr(inspect.unwrap(function), "__code__", None) for function in functions]
-    frames = traceback.walk_stack(inspect.currentframe())
-    return any(frame.f_code is code for frame, _line in frames for code in codes)
+def is_called_from(function: Callable[..., object]) -> bool:
+    """Return True if the function is on the current thread's call stack. Its decorators do not count."""
+    code = getattr(inspect.unwrap(function), "__code__", None)
+
+    frame = inspect.currentframe()  # `traceback.walk_stack` is slow, because it computes each line number.
+    while frame is not None and frame.f_code is not code:
+        frame = frame.f_back
+    return frame is not None

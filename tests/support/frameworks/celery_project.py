@@ -114,9 +114,9 @@ class CeleryProject:
     def running(self, *arguments: str) -> AbstractContextManager[subprocess.Popen[bytes]]:
         return process([sys.executable, *arguments], cwd=self.folder, env=self._environment())
 
-    def worker(self, pool: str = "solo") -> AbstractContextManager[subprocess.Popen[bytes]]:
+    def worker(self, pool: str = "solo", *arguments: str) -> AbstractContextManager[subprocess.Popen[bytes]]:
         options = f"-q -A mysite worker --pool {pool} -c 2 --without-mingle --without-gossip --without-heartbeat"
-        return self.running("-m", "celery", *options.split())
+        return self.running("-m", "celery", *options.split(), *arguments)
 
     def count(self, from_clause: str) -> int:
         return count(self.database_url, from_clause)

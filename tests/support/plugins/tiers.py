@@ -21,6 +21,7 @@ QUICK_PATHS = [
         "docs/test_chinese_pages.py",
         "docs/test_docstrings.py",
         "integration/frameworks/test_django_tasks.py",  # Only a newer Python has the real django.tasks.
+        "integration/frameworks/test_celery_versions.py",
         "integration/core/outbox",
         "integration/core/inbox",
         "integration/db/migrations",

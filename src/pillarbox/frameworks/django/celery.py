@@ -8,7 +8,9 @@ from contextlib import contextmanager, nullcontext
 from functools import partial, wraps
 from typing import Any
 
+from celery import Signature, chunks, xmap, xstarmap
 from celery.contrib.django.task import DjangoTask
+from celery.exceptions import Ignore
 from django.apps import apps
 from django.db import connections, transaction
 from django.db.migrations.executor import MigrationExecutor
@@ -17,7 +19,7 @@ from pillarbox.core.inbox.deduplication import Inbox
 from pillarbox.core.inbox.once import Function, OnceRecords, check_function
 from pillarbox.core.outbox.outbox import OutgoingEvent
 from pillarbox.errors import ConfigError, EngineMismatchError, HandlerEndedTransactionError
-from pillarbox.frameworks.celery.callers import is_outside_task_function, is_retry_or_replacement
+from pillarbox.frameworks.celery.callers import is_retry_or_replacement, is_worker_or_beat, waits_for_replacement
 from pillarbox.frameworks.celery.capture import capturing, is_capturing, walk_signatures
 from pillarbox.frameworks.celery.methods import find_mock, get_task_id
 from pillarbox.frameworks.celery.running import run_once
@@ -43,8 +45,8 @@ class OutboxTask(DjangoTask):  # type: ignore[misc]
     Use it as the application's ``task_cls``, as the ``base`` of one task, or as the parent of your own task class.
     Outside ``atomic``, a call commits at once, as ``save()`` does. Chains, groups and chords are stored too.
 
-    Celery's own calls go directly to its broker: beat, retries, a chain's later steps and callbacks. So do calls from
-    an event loop. Eager mode works as in Celery. See ``docs/guides/celery.md``.
+    In a worker or in beat, a call outside ``atomic`` goes directly to the broker. So do retries, replacements and calls
+    from an event loop. Eager mode works as in Celery. See ``docs/guides/celery.md``.
 
     Attributes:
         pillarbox_send_directly: Send this task's calls without the outbox, so that a rollback does not discard them.
@@ -80,7 +82,10 @@ class OutboxTask(DjangoTask):  # type: ignore[misc]
             EngineMismatchError: ``atomic`` blocks are open on several databases, or on one without an outbox (PB-021).
             PillarboxError: For the same reasons as `pillarbox.frameworks.django.outbox.add`.
         """
-        if is_capturing() or _must_send_directly(self, options):  # The function `delay` captures the call by itself.
+        if is_capturing():  # The function `delay` captures the call by itself.
+            return super().apply_async(*args, **options)
+
+        if waits_for_replacement(self.app, self.name, args) or _must_send_directly(self, options):
             return super().apply_async(*args, **options)
 
         check_task_class(self)  # This comes first, so that a project's tests report the error too.
@@ -118,15 +123,39 @@ class OutboxTask(DjangoTask):  # type: ignore[misc]
         else:
             super().apply_async_on_commit(*args, **options)
 
+    def on_replace(self, sig: Signature) -> Any:
+        """Send the signature that replaces this task. Celery's ``replace`` calls this method.
+
+        Args:
+            sig: The replacement.
+
+        Returns:
+            The replacement's result in eager mode. Otherwise, this raises Celery's ``Ignore``.
+        """
+        if self.request.is_eager:
+            return super().on_replace(sig)
+
+        # This option marks a replacement. Without it, the call would be stored, and `Ignore` would roll it back.
+        # Celery loses it when it joins nested chains, and some signatures ignore their own options.
+        mark = {"replaced_task_nesting": self.request.replaced_task_nesting + 1}
+        if not isinstance(sig, (chunks, xmap, xstarmap)):
+            return super().on_replace(sig.set(**mark))
+
+        sig.apply_async(**mark)
+        raise Ignore("Replaced by new task")
+
     def _store(self, task_id: str, events: list[OutgoingEvent]) -> None:
         _check_application_name(self.app)
         alias = _choose_database(self)
+
+        # Existing code may call a task for each row, even in a block that Django opens, as in QuerySet.delete().
+        is_counted = conf.current().has_own_max_events
 
         block = nullcontext() if is_atomic(connections[alias]) else transaction.atomic(alias)
         try:
             with block:
                 require_atomic(alias, f"The call of {self.name}")  # `add` checks this too, but would name itself.
-                _add_task(self.app, alias, task_id, events)
+                _add_task(self.app, alias, task_id, events, is_counted=is_counted)
         except BrokenAtomicError as error:
             error.fix = f"{error.fix} If the task reports this failure, declare it with pillarbox_send_directly=True."
             raise
@@ -148,7 +177,7 @@ def _runs_without_broker(app: Any) -> bool:
 
 def _must_send_directly(task: OutboxTask, options: dict[str, Any]) -> bool:
     """Return True if the call goes to Celery's broker without the outbox. ``docs/reference/limits.md`` lists these."""
-    if task.pillarbox_send_directly or is_retry_or_replacement():
+    if task.pillarbox_send_directly or is_retry_or_replacement(task.app, options):
         return True
 
     # Before Django has started, and during a migration, the outbox's tables may not exist yet.
@@ -159,7 +188,7 @@ def _must_send_directly(task: OutboxTask, options: dict[str, Any]) -> bool:
     if find_atomic_aliases():  # The relay would send the call to the application's broker, so it must be that one.
         return connection is not None and connection.as_uri() != task.app.connection_for_write().as_uri()
 
-    if connection is not None or _is_in_event_loop() or is_outside_task_function(task.app):
+    if connection is not None or _is_in_event_loop() or is_worker_or_beat(task.app):
         return True
 
     # With autocommit off, the program may never commit again, because Celery's own call needs no commit.
@@ -198,13 +227,13 @@ def _choose_database(task: OutboxTask) -> str:
         f"{task.name} is called inside atomic() on {' and '.join(map(repr, open_aliases))}, {problem}.",
         fix=f"Name the database that stores the call: set pillarbox_database={outbox_aliases[0]!r} on the task or its"
         ' class. To give another database an outbox, list it in PILLARBOX["DATABASES"].'
-        " Leave ATOMIC_REQUESTS off for a read replica.",
+        ' If it is a read replica, add "TEST": {"MIRROR": "default"} to its entry in DATABASES.',
     )
 
 
-def _add_task(app: Any, alias: str, task_id: str, events: list[OutgoingEvent]) -> None:
-    for outgoing in events:
-        outbox.add(outgoing.event, outgoing.to, using=alias, available_at=outgoing.available_at)
+def _add_task(app: Any, alias: str, task_id: str, events: list[OutgoingEvent], *, is_counted: bool = True) -> None:
+    for event, to, available_at in events:
+        outbox.write_events([event], to, using=alias, available_at=available_at, is_counted=is_counted)
 
     record_task_id(connections[alias], task_id)
     guard_waits(app.backend)
@@ -275,15 +304,14 @@ def delay_using(using: conf.Using, task: Any, /, *args: Any, **kwargs: Any) -> s
 
 def _check_application_name(app: Any) -> None:
     """Refuse an application that a relay would take for one in ``TASKS``, because only their names are stored."""
-    module_names = [path.partition(":")[0] for path in conf.current().tasks]
-    for module_name in (*module_names, *(f"{name}.celery" for name in module_names)):
-        for other in conf.list_celery_applications(module_name):
-            if other.main == app.main and other.conf.broker_write_url != app.conf.broker_write_url:
-                raise ConfigError(
-                    f"Two Celery applications are named {app.main!r}, but have different brokers. A relay could not"
-                    " tell their tasks apart.",
-                    fix='Give each its own name, as in Celery("mail"), and list both in PILLARBOX["TASKS"].',
-                )
+    for other in conf.current().list_imported_applications():
+        is_namesake = other is not app and other.main == app.main
+        if is_namesake and other.conf.broker_write_url != app.conf.broker_write_url:
+            raise ConfigError(
+                f"Two Celery applications are named {app.main!r}, but have different brokers. A relay could not"
+                " tell their tasks apart.",
+                fix='Give each its own name, as in Celery("mail"), and list both in PILLARBOX["TASKS"].',
+            )
 
 
 def once(consumer: str, *, using: conf.Using = None) -> Callable[[Function], Function]:

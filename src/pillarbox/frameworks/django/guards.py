@@ -61,7 +61,7 @@ class TransactionTotals:
             events = previous.events
             size = previous.size
 
-        return cls(savepoint, events=events + added_events, size=size + added_size, is_first=not events)
+        return cls(savepoint, events=events + added_events, size=size + added_size, is_first=not (events or size))
 
     def __call__(self) -> None:
         if self.is_first:

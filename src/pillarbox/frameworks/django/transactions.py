@@ -72,7 +72,13 @@ def require_atomic(using: conf.Using, call_name: str) -> Any:
 
 
 def find_atomic_aliases() -> list[str]:
-    return [db.alias for db in connections.all(initialized_only=True) if is_atomic(db)]
+    """Return the databases that have an open ``atomic`` block. Replicas do not count, because they get no writes."""
+    return [db.alias for db in connections.all(initialized_only=True) if is_atomic(db) and not _is_replica(db)]
+
+
+def _is_replica(db: Any) -> bool:
+    """Return True for a mirror without an outbox. A mirror with an outbox is a second connection to the primary."""
+    return bool(db.settings_dict["TEST"].get("MIRROR")) and db.alias not in conf.current().databases
 
 
 def _outside_atomic_error(db: Any, call_name: str) -> OutsideAtomicError:

@@ -1,17 +1,21 @@
 """The system checks (``manage.py check``) for settings and consumers."""
 
 import sys
+from io import StringIO
 from types import SimpleNamespace
 from unittest import mock
 
+from celery import Celery, Task
 from django.core.checks import run_checks
 from django.core.management import call_command
+from django.core.management.base import SystemCheckError
 from django.test import TestCase, override_settings
 from shop import consumers
 
 import pillarbox
 from pillarbox.errors import ConfigError
 from pillarbox.frameworks.django import Consumer
+from pillarbox.frameworks.django.celery import OutboxTask
 
 
 def check_output():
@@ -50,6 +54,27 @@ class Checks(TestCase):
             self.assertRaisesMessage(ConfigError, 'PILLARBOX["BROKER"] is empty'),
         ):
             call_command("pillarbox", "relay", "--until-empty")
+
+    def test_outbox_task_must_not_replace_the_task_class_of_the_applications_type(self):
+        class TenantTask(Task): ...
+
+        class TenantApp(Celery):
+            task_cls = TenantTask
+
+        class CombinedTask(OutboxTask, TenantTask): ...
+
+        def check(app_type, task_cls):
+            module = SimpleNamespace(app=app_type("shop", task_cls=task_cls, set_as_current=False, fixups=[]))
+            with mock.patch.dict(sys.modules, worker=module), override_settings(PILLARBOX={"TASKS": ["worker:app"]}):
+                call_command("check", tags=["pillarbox"], stdout=StringIO(), stderr=StringIO())
+
+        outbox_task = "pillarbox.frameworks.django.celery:OutboxTask"
+        with self.assertRaisesMessage(SystemCheckError, "class CombinedTask(OutboxTask, TenantTask): pass"):
+            check(TenantApp, outbox_task)
+
+        check(Celery, outbox_task)
+        for task_cls in (CombinedTask, None, Task):
+            check(TenantApp, task_cls)
 
     def test_two_apps_may_share_a_consumer_but_not_its_name(self):
         second = SimpleNamespace(__spec__=consumers.__spec__, stock=consumers.stock)

@@ -2,23 +2,28 @@
 
 import asyncio
 from contextlib import suppress
+from tempfile import TemporaryDirectory
 from unittest.mock import patch
+from uuid import uuid4
 
 import pytest
 from celery import Celery, Task, chain, chord, exceptions, group
+from celery.app.trace import build_tracer
+from celery.backends.filesystem import FilesystemBackend
 from celery.beat import ScheduleEntry, Scheduler
 from celery.exceptions import Ignore, Retry
-from celery.result import ResultSet
+from celery.result import ResultSet, allow_join_result
 from django.conf import settings
-from django.db import IntegrityError, connection, migrations
+from django.db import IntegrityError, connection, connections, migrations
 from django.db.migrations.executor import MigrationExecutor
+from django.db.models.signals import post_delete
 from django.db.transaction import atomic, rollback, set_autocommit
 from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings
 from kombu import Connection
 from shop.models import Order
 
-from pillarbox import PillarboxError
-from pillarbox.frameworks.django import captured_events, clear_tables
+from pillarbox import Event, PillarboxError
+from pillarbox.frameworks.django import captured_events, clear_tables, outbox
 from pillarbox.frameworks.django.celery import OutboxTask, delay
 
 
@@ -63,6 +68,23 @@ def take_sent():
     """Remove the tasks from the broker's queue, and return their names."""
     with app.connection_for_read() as broker, broker.SimpleQueue("celery", no_ack=True) as queue:
         return [queue.get_nowait().headers["task"] for _ in range(queue.qsize())]
+
+
+def run_in_worker(work, **request):
+    """Call ``work`` with the running task, as if a worker had received it. Return its ``Retry`` or ``Ignore``."""
+    endings = []
+
+    @app.task(name=f"running {uuid4()}", bind=True, shared=False)
+    def task(self):
+        try:
+            work(self)
+        except (Retry, Ignore) as ending:
+            endings.append(ending)
+            raise Ignore from ending  # Otherwise, Celery would send the next task of the chain.
+
+    trace = build_tracer(task.name, task, app=app, propagate=True)
+    trace("running", (), {}, {"id": "running", "args": (), "kwargs": {}, "delivery_info": {}, **request})
+    return endings[0] if endings else None
 
 
 def with_settings(**values):
@@ -136,6 +158,117 @@ class Storing(Capturing, TestCase):
                 group(add.s(number) for number in range(3))()
             with pytest.raises(PillarboxError, match=r"(?s)PB-012.*MAX_PAYLOAD_BYTES"):
                 add.delay("x" * 1_000)
+
+    def test_the_default_limit_counts_events_but_not_calls(self):
+        def call_task(instance, **_):
+            add.delay(instance.pk)
+
+        Order.objects.bulk_create(Order(total=1) for _ in range(1_001))
+        post_delete.connect(call_task, Order)
+        self.addCleanup(post_delete.disconnect, call_task, Order)
+
+        with atomic():
+            Order.objects.all().delete()
+            outbox.add_all([Event({}, type="order.placed") for _ in range(1_000)])
+            add.delay(1)
+            with pytest.raises(PillarboxError, match=r"PB-025.*1,001 events"):
+                delay(add, 1)
+        assert self.stored().count("add") == 1_002
+
+    def test_the_limits_that_a_project_has_set_count_calls(self):
+        with with_settings(MAX_EVENTS=1_000), atomic():
+            outbox.add_all([Event({}, type="order.placed") for _ in range(1_000)])
+            with pytest.raises(PillarboxError, match="PB-025"):
+                add.delay(1)
+
+        with with_settings(MAX_TRANSACTION_BYTES=15_000), atomic():
+            add.delay("x" * 10_000)
+            with pytest.raises(PillarboxError, match="PB-025"):
+                add.delay("x" * 10_000)
+
+
+class InWorker(Capturing, TestCase):
+    def test_only_a_call_inside_atomic_is_stored(self):
+        def work(_task):
+            with self.assertNumQueries(0):
+                add.delay(1)
+            with atomic():
+                add.delay(2)
+
+        run_in_worker(work)
+        assert (self.events.one().payload[0], take_sent()) == ([2], ["add"])
+
+    def test_a_task_that_a_web_process_runs_with_apply_stores_all_its_calls(self):
+        @app.task(name="applied", shared=False)
+        def task():
+            add.delay(1)
+
+        task.apply(throw=True)
+        assert (self.stored(), take_sent()) == (["add"], [])
+
+    def test_each_retry_survives_its_rollback(self):
+        for earlier_retries in (0, 2):
+            for options in ({}, {"countdown": 0}, {"task_id": "another"}):
+                with self.subTest(earlier_retries=earlier_retries, **options):
+                    retry = atomic(lambda task, options=options: task.retry(**options))
+                    assert isinstance(run_in_worker(retry, retries=earlier_retries), Retry)
+                    assert len(take_sent()) == 1
+
+    def test_each_replacement_survives_its_rollback_with_a_result_backend_that_polls(self):
+        backend = FilesystemBackend(url=f"file://{self.enterContext(TemporaryDirectory())}", app=app)
+        self.enterContext(patch.object(type(app), "backend", backend))
+
+        unlock = "celery.chord_unlock"
+        replacements = {
+            "task": (lambda: add.s(1), ["add"]),
+            "chain": (lambda: add.s(1) | add.s(2), ["add"]),
+            "group": (lambda: group(add.s(1), add.s(2)), [unlock, "add", "add"]),
+            "group of chains": (lambda: group(add.s(1) | add.s(2), add.s(3) | add.s(4)), [unlock, "add", "add"]),
+            "chord": (lambda: chord([add.s(1), add.s(2)], add.si(3) | add.s(4)), [unlock, "add", "add"]),
+            "chain with a group": (lambda: chain(group(add.s(1), add.s(2)), add.si(3)), [unlock, "add", "add"]),
+            "nested chord": (lambda: group(chord([add.s(1)], add.si(2)), add.s(3)), [unlock, unlock, "add", "add"]),
+            "chunks": (lambda: add.chunks([(1,), (2,), (3,)], 2), ["celery.starmap"] * 2),
+            "map": (lambda: add.map([1, 2]), ["celery.map"]),
+        }
+        for name, (create, sent) in replacements.items():
+            for request in ({}, {"replaced_task_nesting": 1, "retries": 1}):
+                with self.subTest(name, **request):
+                    replace = atomic(lambda task, create=create: task.replace(create()))
+                    assert isinstance(run_in_worker(replace, **request), Ignore)
+                    assert take_sent() == sent
+
+        # Without replace(), the call that polls belongs to the transaction, like the rest of its chord.
+        run_in_worker(atomic(lambda _: chord([add.s(1), add.s(2)], add.si(3))()), replaced_task_nesting=1)
+        assert (self.stored(), take_sent()) == ([unlock, "add", "add"], [])
+
+    def test_a_replacement_survives_in_the_middle_of_a_chain(self):
+        nested_chain = chain(add.s(1) | add.s(2), add.s(3), app=app)
+        for replacement in (add.s(1), add.s(1) | add.s(2), nested_chain, group(add.s(1), add.s(2)), add.map([1])):
+            with self.subTest(replacement):
+                replace = atomic(lambda task, replacement=replacement: task.replace(replacement))
+                assert isinstance(run_in_worker(replace, chain=[add.si(9)]), Ignore)
+                assert take_sent()
+
+    def test_a_call_that_only_resembles_a_retry_is_stored(self):
+        def work(task):
+            add.apply_async((1,), task_id=task.request.id, retries=task.request.retries + 1)
+            task.signature_from_request(task_id="copy").delay()
+
+        with atomic():
+            add.apply_async((1,), task_id="failed earlier", retries=1)
+        run_in_worker(atomic(work), retries=1, replaced_task_nesting=1)
+        assert (len(self.stored()), take_sent()) == (3, [])
+
+    def test_an_eager_task_retries_and_is_replaced_without_the_outbox(self):
+        @app.task(name="eager", bind=True, shared=False)
+        def task(self):
+            if not self.request.retries:
+                raise self.retry()
+            return self.replace(add.starmap([(1, 2)]))
+
+        with patch.dict(app.conf.changes, task_always_eager=True), atomic(), allow_join_result():
+            assert task.apply().get() == [3]
+        assert (self.stored(), take_sent()) == ([], [])
 
 
 class SendingDirectly(Capturing, TestCase):
@@ -319,6 +452,28 @@ class Commits(Capturing, TransactionTestCase):
             with atomic("other"):
                 add.delay(3)
         assert self.events.one().payload[0] == [3]
+
+    def test_a_block_on_a_replica_is_not_a_transaction(self):
+        self.enterContext(patch.dict(connections["other"].settings_dict["TEST"], MIRROR="default"))
+
+        with atomic("other"):
+            add.delay(1)
+            with suppress(KeyError), atomic():
+                add.delay(2)
+                raise KeyError
+            with atomic():
+                add.delay(3)
+            run_in_worker(lambda _: add.delay(4))
+
+        assert ([event.payload[0] for event in self.events.committed()], take_sent()) == ([[1], [3]], ["add"])
+
+    def test_a_block_on_a_mirror_with_an_outbox_is_a_transaction(self):
+        self.enterContext(patch.dict(connections["other"].settings_dict["TEST"], MIRROR="default"))
+
+        with with_settings(DATABASES=["default", "other"]), suppress(KeyError), atomic("other"):
+            add.delay(1)
+            raise KeyError
+        assert self.stored() == []
 
     def test_a_call_joins_the_only_open_transaction(self):
         with with_settings(DATABASES=["other", "default"]), suppress(KeyError), atomic():
