@@ -243,7 +243,8 @@ def send_calls(calls: Calls, send: Callable[[Signature], object]) -> None:
     def add_name(headers: Fields, **_: object) -> None:
         headers.update(call=name, called_at=datetime.now(UTC).isoformat())
 
-    signals.before_task_publish.connect(add_name)
+    # After a weak receiver has been collected, Celery 5.4 no longer sends the signal to new receivers.
+    signals.before_task_publish.connect(add_name, weak=False)
     try:
         for name in calls:
             send(calls[name]())
