@@ -1,5 +1,6 @@
 """The examples of docs/guides/celery-sqlalchemy.md work as the page says."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -56,7 +57,21 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_the_examples_store_their_tasks(project: Path) -> None:
     (project / "test_others.py").write_text(OTHER_EXAMPLES)
 
-    assert "5 passed" in run_python(project, "-m", "pytest", "-q", "test_orders.py", "test_others.py")
+    options = ("-q", "-W", "error::pillarbox.PillarboxWarning")
+    assert "5 passed" in run_python(project, "-m", "pytest", *options, "test_orders.py", "test_others.py")
+
+
+def test_the_test_without_a_mock_finds_a_call_after_the_commit(project: Path) -> None:
+    orders = project / "orders.py"
+    orders.write_text(orders.read_text().replace("session.commit()", "").replace("session.flush()", "session.commit()"))
+
+    output = run_python(project, "-m", "pytest", "-q", "test_orders.py", status=1)
+
+    assert "FAILED test_orders.py::test_the_task_commits_with_the_order" in output
+    assert "1 passed" in output
+    page = " ".join((GUIDES / "celery-sqlalchemy.md").read_text().split())
+    (shown,) = re.findall(r"```text (\[PB-032\] .*? tasks\.bill) ", page)
+    assert shown in output
 
 
 def test_the_test_with_a_mock_also_passes_before_the_change(project: Path) -> None:

@@ -23,7 +23,7 @@ def sql_blocks(guide: str) -> list[str]:
     return re.findall(r"^```sql\n(.*?)^```$", (GUIDES / f"{guide}.md").read_text(encoding="utf-8"), re.M | re.S)
 
 
-def run_python(folder: Path, *arguments: str) -> str:
+def run_python(folder: Path, *arguments: str, status: int = 0) -> str:
     environment = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}
     result = subprocess.run(
         [sys.executable, *arguments],
@@ -34,5 +34,5 @@ def run_python(folder: Path, *arguments: str) -> str:
         timeout=100,
         check=False,
     )
-    assert result.returncode == 0, result.stdout[-3000:] + result.stderr[-3000:]
+    assert result.returncode == status, result.stdout[-3000:] + result.stderr[-3000:]
     return result.stdout + result.stderr
