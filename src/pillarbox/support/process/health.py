@@ -9,6 +9,7 @@ from pillarbox.errors import (
     DatabaseUnavailableError,
     SchemaMismatchError,
     TablesMissingError,
+    UnboundQueueError,
 )
 
 HealthCause = Literal[
@@ -17,6 +18,7 @@ HealthCause = Literal[
 
 _CAUSES_BY_ERROR: Final[dict[type[Exception], HealthCause]] = {
     AccessDeniedError: "access-denied",
+    UnboundQueueError: "access-denied",
     DatabaseUnavailableError: "database-unavailable",
     BrokerUnavailableError: "broker-unavailable",
     TablesMissingError: "tables-missing",
