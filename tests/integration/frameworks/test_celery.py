@@ -4,13 +4,14 @@ import asyncio
 import time
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
+from unittest.mock import patch
 from uuid import uuid4
 
 import kombu
 import pytest
 from celery import Task, chord, group
 from celery.app.trace import build_tracer
-from celery.exceptions import Ignore, Retry
+from celery.exceptions import Ignore, Retry, SoftTimeLimitExceeded
 from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.ext.horizontal_shard import ShardedSession
@@ -268,6 +269,23 @@ def test_a_task_that_is_already_acknowledged_fails_if_it_cannot_be_sent_again(ap
 
     with pytest.raises(kombu.exceptions.OperationalError):
         run_as_worker(reserve, delivery_info={})
+
+
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
+def test_a_task_waits_before_it_returns_to_its_broker_and_returns_even_after_its_soft_time_limit(app):
+    app.conf.task_publish_retry = False
+    app.conf.broker_transport_options = {"max_retries": 0}
+
+    @app.task(shared=False)
+    @once("stock", sessionmaker(create_engine("postgresql+psycopg://127.0.0.1:1/shop")))
+    def reserve(): ...
+
+    with patch("pillarbox.frameworks.celery.running.time") as clock:
+        clock.sleep.side_effect = SoftTimeLimitExceeded
+        ending = run_as_worker(reserve, delivery_info={})
+
+    clock.sleep.assert_called_once_with(3)
+    assert ending.exception.exc.requeue
 
 
 def test_the_refusal_of_replace_does_not_claim_that_the_task_has_once(app):

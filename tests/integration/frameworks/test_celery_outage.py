@@ -24,13 +24,12 @@ app = Celery("shop", broker=os.environ["BROKER"], fixups=[])
 app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True, worker_enable_remote_control=False)
 configure(app, sessionmaker(engine))
 
-# The worker can send nothing. But it keeps its connection for reading, so a task that it returns arrives again at once.
+# The worker can send nothing. But it keeps its connection for reading, so a task that it returns arrives again.
 app.conf.update(broker_write_url="redis://127.0.0.1:1", broker_transport_options={"max_retries": 0})
 
 @event.listens_for(engine, "do_connect")
 def connect_to_closed_port(dialect, record, arguments, options):
-    if os.path.exists("outage"):
-        options["port"] = 1
+    options["port"] = 1 if os.path.exists("outage") else engine.url.port
 
 @signals.task_postrun.connect
 def record_attempt(task, **_):

@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 import warnings
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 from uuid import NAMESPACE_OID, uuid5
@@ -160,6 +160,10 @@ def _send_again(task: Task) -> None:
     except Exception as error:
         if not task.acks_late:  # The broker no longer has the task. `Reject` would hide that it has failed.
             raise
+
+        # A broker that only refuses new tasks delivers a returned task at once, so the worker must wait instead.
+        with suppress(SoftTimeLimitExceeded):
+            time.sleep(DATABASE_RETRY_SECONDS)
 
         reason = f"@once could neither commit the task nor send it again: {type(error).__name__}: {error}"
         raise _ReturnToBroker(reason, requeue=True) from error
