@@ -8,6 +8,7 @@ import logging
 import os
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from tests.support.plugins.services_fixtures import require_server
 from tests.support.rounds.harnesses import MemoryHarness, SqlHarness
 from tests.support.rounds.rounds import RoundResult
 from tests.support.rounds.runner import run_rounds
+from tests.support.rounds.slow_appends import SlowAppendsRound
 
 PARALLEL_ROUNDS = 6
 SERVERS = ("mysql", "postgres")
@@ -80,6 +82,19 @@ def test_invariants_hold_in_memory() -> None:
 @pytest.mark.matrix("each_case")
 def test_invariants_hold_on_a_database(harnesses: list[SqlHarness]) -> None:
     report(run_rounds(harnesses, seeds(1_000, 12)))
+
+
+@pytest.mark.services
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.matrix("each_case")
+def test_with_slow_appends_each_fault_repeats_at_most_the_batches_in_flight(
+    harnesses: list[SqlHarness], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leases, "REBALANCE_INTERVAL", 0.02)  # A relay acquires lost partitions during one append.
+    rounds = map(SlowAppendsRound, harnesses, seeds(2_000, len(harnesses)))
+    with ThreadPoolExecutor(len(harnesses)) as pool:
+        report(list(pool.map(SlowAppendsRound.run, rounds)))
 
 
 @pytest.mark.services

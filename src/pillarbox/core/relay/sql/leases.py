@@ -296,6 +296,17 @@ def release(connection: Connection, owner: str, progress: Sequence[Progress]) ->
         connection.execute(sql, {**_lease_parameters(lease, owner), **parameters})
 
 
+def give_up(connection: Connection, owner: str, leases: Sequence[Lease]) -> list[Lease]:
+    """End these leases without storing their progress. Return those that were still valid."""
+    sql = text(f"UPDATE pillarbox_partition SET {NO_OWNER}, in_flight_max_id = 0 WHERE {_HAS_LEASE}")
+    ended = []
+    for lease in sorted(leases):
+        if connection.execute(sql, _lease_parameters(lease, owner)).rowcount:
+            ended.append(lease)
+
+    return ended
+
+
 def end_leases(connection: Connection, owner: str) -> None:
     """End all leases of a relay whose in-memory progress cannot be trusted.
 
