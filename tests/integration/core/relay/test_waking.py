@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import pytest
-from sqlalchemy import Connection, Engine, event, text
+from sqlalchemy import Connection, Engine, NullPool, create_engine, event, text
 
 from pillarbox import Event, Outbox, Relay, RelaySettings, install, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
@@ -161,6 +161,26 @@ def test_the_grants_that_the_doctor_suggests_are_enough_for_waking(
         with started(relay_url, broker) as relays:
             assert_events_wake(engine, relays, sleeper)
         engine.dispose()
+    doctor.engine.dispose()
+
+
+@pytest.mark.matrix("each_case_and_database")
+@pytest.mark.parametrize("database_name", ["mysql", "mysql57", "mariadb"], indirect=True)
+def test_waiting_for_an_event_is_no_slow_query_and_needs_no_further_privilege(database_url: str) -> None:
+    """Except for MySQL 5.7, the servers count slow queries even while they do not log them."""
+    doctor = DoctorHarness(database_url)
+    with doctor.user() as (relay, relay_url):
+        doctor.apply_fix(doctor.assert_verdict("privileges", "fail", roles={"relay": relay}))
+        engine = create_engine(relay_url, poolclass=NullPool, isolation_level="AUTOCOMMIT")
+        with engine.connect() as connection:
+            connection.exec_driver_sql("SET SESSION long_query_time = 0.01")
+            detector = create_detector(connection)
+
+            count_slow_queries = text("SHOW SESSION STATUS LIKE 'Slow_queries'")
+            before = connection.execute(count_slow_queries).one()
+            assert not detector.wait(slowdown=1.0)
+            assert connection.execute(count_slow_queries).one() == before
+            assert connection.scalar(text("SELECT @@long_query_time")) == 10
     doctor.engine.dispose()
 
 
