@@ -366,7 +366,9 @@ class _Sender:
         except Exception as error:  # Each consumer now queries for itself, and reports its own outage.
             for runtime in runtimes:
                 runtime.hold_watch.record(must_poll=True)
-            if not is_from_server(error):
+
+            is_in_memory = isinstance(error, InvalidUrlError)  # No command can reach such a database to pause it.
+            if not (is_from_server(error) or is_in_memory):
                 raise
 
             _log.debug("could not look for the consumers' holds and pauses: %s", type(error).__name__)
