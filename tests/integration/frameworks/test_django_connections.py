@@ -247,6 +247,45 @@ def test_an_idle_connection_is_reused_unless_the_server_has_closed_it(database_u
     run_script(Project(tmp_path, database_url), REPLACE_A_CLOSED_CONNECTION)
 
 
+REPLACE_A_SILENT_CONNECTION = """
+import faulthandler
+from django.db import connection
+from pillarbox.core.consumer.transactions import connection_pool, inbox_connection
+from pillarbox.frameworks.django.inbox_connection import DjangoInboxConnection
+from pillarbox.frameworks.django.transactions import atomic_engine
+from pillarbox_lab.proxy import FaultProxy
+
+faulthandler.dump_traceback_later(30, exit=True)
+proxy = FaultProxy("127.0.0.1", connection.settings_dict["PORT"])
+connection.settings_dict["PORT"] = proxy.port
+connection_pool.PING_TIMEOUT_SECONDS = 0.2
+borrower = connection_pool.Borrower(connection_pool.ConnectionPool(1))
+inbox = DjangoInboxConnection(atomic_engine("default"), borrower=borrower)
+
+def run_atomic_handler():
+    inbox.begin()
+    connection.cursor().execute("SELECT 1")
+    inbox.end()
+
+run_atomic_handler()
+proxy.half_open()
+inbox_connection.PING_AFTER_SECONDS = 0
+run_atomic_handler()
+
+# A handler without a transaction also tests a connection that was used a moment ago.
+proxy.half_open()
+inbox_connection.PING_AFTER_SECONDS = 600
+with inbox.without_transaction():
+    connection.cursor().execute("SELECT 1")
+"""
+
+
+@pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
+def test_a_connection_that_a_proxy_keeps_open_but_silent_is_replaced(database_url: str, tmp_path: Path) -> None:
+    install(database_url, ["inbox"])
+    run_script(Project(tmp_path, database_url), REPLACE_A_SILENT_CONNECTION)
+
+
 SPOIL_CONNECTIONS = """
 from contextlib import suppress
 from django.db import Error, connection, transaction

@@ -9,7 +9,9 @@ from __future__ import annotations
 import os
 import socket
 import sys
-from collections.abc import Callable, Mapping
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
@@ -20,6 +22,7 @@ from pillarbox.db.connections.tls import MysqlConnector
 from pillarbox.db.drivers import private_async_mysql, private_asyncpg, private_pymysql
 from pillarbox.db.drivers.private_sqlalchemy import copy_engine_without_pool, customize_connecting
 from pillarbox.db.errors import connect_with_known_options
+from pillarbox.support.process.background_work import create_thread
 from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.db")
@@ -104,6 +107,38 @@ def set_client_timeouts(connection: Connection) -> None:
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_SECONDS)
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_SECONDS)
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _silence_limit_ms())
+
+
+@contextmanager
+def disconnect_after(connection: Connection, seconds: float) -> Iterator[None]:
+    """Break the connection if the block takes longer than ``seconds``, so that the waiting driver raises an error.
+
+    TCP timeouts do not notice a proxy or a frozen server, whose host still answers. Most drivers have no timeout for a
+    single call, so a thread waits during the block.
+    """
+    get_file_descriptor = _GET_FILE_DESCRIPTOR[connection.dialect.driver]
+    # The driver may close its own descriptor, and another socket may then get the same number.
+    descriptor = socket.dup(get_file_descriptor(connection.connection.driver_connection))
+    has_ended = threading.Event()
+
+    def disconnect_if_late() -> None:
+        if has_ended.wait(seconds):
+            socket.close(descriptor)
+            return
+
+        with socket.socket(fileno=descriptor) as client, suppress(OSError):  # The server may have just disconnected.
+            client.shutdown(socket.SHUT_RDWR)
+
+    try:
+        create_thread(target=disconnect_if_late, name="pillarbox-deadline", daemon=True).start()
+    except RuntimeError:  # The process has reached its limit of threads.
+        socket.close(descriptor)
+        raise
+
+    try:
+        yield
+    finally:
+        has_ended.set()
 
 
 def set_server_timeouts(connection: Connection, idle_timeout: float) -> None:

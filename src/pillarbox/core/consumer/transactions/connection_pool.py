@@ -19,6 +19,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from pillarbox.core.consumer.reporting.error_reporting import describe_database_error
 from pillarbox.core.consumer.transactions.isolation import Isolation
 from pillarbox.core.inbox.transaction_guard import TransactionGuard
+from pillarbox.db.connections.network_timeouts import disconnect_after
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.drivers.private_sqlalchemy import restore_execution_options
 from pillarbox.support.process.futures import wait_for_future
@@ -43,6 +44,9 @@ SLOW_CONNECT_SECONDS: Final = 5.0
 
 CONNECT_RETRY_SECONDS: Final = 2.0
 """After the server has refused a connection, a pool that still has connections does not try again for this long."""
+
+PING_TIMEOUT_SECONDS: Final = 5.0
+"""A connection that does not answer a ping within this time is replaced. A proxy may keep it open after a failover."""
 
 
 @dataclass(eq=False, slots=True)
@@ -71,15 +75,16 @@ class OpenConnection:
             restore_execution_options(self.connection, self._execution_options)
 
     def is_alive(self) -> bool:
-        """Return whether the server still answers. Call this only between transactions."""
+        """Return whether the server answers within `PING_TIMEOUT_SECONDS`. Call this only between transactions."""
         dialect = self.connection.dialect
         driver_connection = self.connection.connection.dbapi_connection
         assert driver_connection is not None
 
         try:
-            return dialect.do_ping(driver_connection)
+            with disconnect_after(self.connection, PING_TIMEOUT_SECONDS):
+                return dialect.do_ping(driver_connection)
         except Exception as error:  # noqa: BLE001 - drivers share no base class for errors, and the caller reconnects
-            _log.debug("an idle database connection was closed: %s", describe_database_error(error))
+            _log.debug("an idle database connection no longer works: %s", describe_database_error(error))
             return False
 
     def close(self, *, may_be_broken: bool = False) -> None:

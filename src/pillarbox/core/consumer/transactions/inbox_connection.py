@@ -482,7 +482,7 @@ class InboxConnection:
                 if not must_ping or opened.is_alive():
                     return opened
 
-                self.require_reconnect()
+                self.require_reconnect(after_failover=True)  # Each of the other pings could time out too.
 
             self.close()
 

@@ -1,0 +1,91 @@
+"""After a failover, a proxy's old connections stay open but silent. New connections work."""
+
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+from sqlalchemy import Engine, NullPool, create_engine
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from pillarbox.core.consumer.transactions import connection_pool, inbox_connection
+from pillarbox.core.consumer.transactions.connection_pool import Borrower, ConnectionPool, OpenConnection
+from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
+from pillarbox.db.connections.consumer_engine import is_async_url
+from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, write_effect
+from pillarbox_lab.proxy import FaultProxy
+from services.waiting import wait_until
+from tests.support.brokers.memory import InMemory
+from tests.support.consumer.any_driver import Service
+from tests.support.consumer.shared_database import shared_database
+from tests.support.instances import record_instances
+
+DRIVERS = [
+    *(("postgres", name) for name in ("psycopg", "psycopg2", "psycopg_async", "asyncpg")),
+    *(("mysql", name) for name in ("pymysql", "aiomysql", "asyncmy")),
+    ("mariadb", "mysqldb"),
+]
+
+
+@pytest.fixture(scope="module")
+def direct(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
+    with shared_database(request, request.param, tmp_path_factory) as engine:
+        yield engine
+
+
+@pytest.fixture
+def proxy(direct: Engine) -> Iterator[FaultProxy]:
+    with FaultProxy("127.0.0.1", direct.url.port or 0) as proxy:
+        yield proxy
+
+
+@pytest.fixture(autouse=True)
+def ping_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(inbox_connection, "PING_AFTER_SECONDS", 0.0)
+    monkeypatch.setattr(connection_pool, "PING_TIMEOUT_SECONDS", 0.2)
+
+
+@pytest.mark.parametrize(("direct", "driver"), DRIVERS, indirect=["direct"], scope="module")
+def test_a_quiet_consumer_replaces_its_silent_connections(
+    request: pytest.FixtureRequest, direct: Engine, driver: str, proxy: FaultProxy
+) -> None:
+    if driver == "mysqldb":
+        request.getfixturevalue("mysqldb")
+    url = direct.url.set(drivername=f"{direct.url.get_backend_name()}+{driver}", port=proxy.port)
+    create = create_async_engine if is_async_url(str(url)) else create_engine
+    harness = ConsumerHarness(InMemory(), direct)
+    service = Service(harness, create(url, poolclass=NullPool))
+    consumer = service.consumer(lambda session, event: write_effect(session, event.id))
+
+    with consumer.start() as running:
+        harness.send(harness.message(1))
+        harness.wait_until_finished(running, consumer, 1)
+        proxy.half_open()
+
+        try:
+            harness.send(harness.message(2))
+            wait_until(lambda: consumer.stats.applied == 2, 30)
+        finally:
+            proxy.heal()  # The heartbeat's connection has a longer timeout, which would delay the stop.
+
+    assert (consumer.stats.retried, consumer.stats.database_unavailable) == (0, 0)
+
+
+@pytest.mark.parametrize("direct", ["postgres"], indirect=True)
+def test_one_failed_ping_replaces_all_free_connections(
+    direct: Engine, proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    opened = record_instances(monkeypatch, OpenConnection)
+    engine = InboxConnection.prepare_engine(create_engine(direct.url.set(port=proxy.port)))
+    with closing(ConnectionPool(3)) as pool:
+        inboxes = [InboxConnection(engine, borrower=Borrower(pool)).connect() for _ in range(3)]
+        for inbox in inboxes:
+            inbox.release()
+
+        proxy.half_open()
+        pinged = list[OpenConnection]()
+        is_alive = OpenConnection.is_alive
+        monkeypatch.setattr(OpenConnection, "is_alive", lambda each: pinged.append(each) or is_alive(each))
+        inboxes[0].connect().release()
+
+        assert len(pinged) == 1
+        assert [each.connection.closed for each in opened] == [True, True, True, False]
