@@ -10,6 +10,7 @@ from pillarbox_lab.ports import free_port
 from tests.support.cli.pipeline import PAIRS, Pipeline
 from tests.support.cli.processes import Cli, Inline
 from tests.support.cli.shop import Shop
+from tests.support.deadlines import FOREVER
 
 APP = """
 import os
@@ -126,3 +127,34 @@ def test_status_reports_missing_processes_only_when_a_run_is_overdue(cli: Cli, i
     shop.add_events(1)
     assert find_problems_after(minutes=9) == {}
     assert find_problems_after(minutes=11) == {"no-relay": "critical", "consumer-down": "critical"}
+
+
+SHORT_STALL_TIMEOUT = """
+from pillarbox.cli import until_empty
+until_empty.STALL_TIMEOUT = 1.5
+"""
+
+
+def test_a_run_ends_if_a_frozen_process_keeps_the_waiting_events(cli: Cli, shop: Shop) -> None:
+    shop.add_events(1)
+    assert cli.run("run", "stock", "--until-empty", env=ENV).code == 0
+    shop.execute("UPDATE pillarbox_broker_offset SET owner = 'frozen'")
+    shop.execute(
+        "INSERT INTO pillarbox_broker_member (consumer, member_id, topics, lease_ms, renewed_at)"
+        f""" VALUES ('stock', 'frozen', '["orders"]', {FOREVER * 1000}, CURRENT_TIMESTAMP)"""
+    )
+    shop.add_events(1)
+
+    (cli.folder / "shop.py").write_text(APP + SHORT_STALL_TIMEOUT)
+    assert cli.run("run", "stock", "--until-empty", env=ENV).assert_stderr("has made no progress").code == 4
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("options", "gives_up"), [((), False), (("--handler-timeout", "0.1"), True)])
+def test_a_run_waits_for_a_slow_handler_unless_it_ignores_its_timeout(
+    cli: Cli, shop: Shop, options: tuple[str, ...], gives_up: bool
+) -> None:
+    (cli.folder / "shop.py").write_text(APP + SHORT_STALL_TIMEOUT.replace("1.5", "4"))
+    shop.add_events(1)
+    result = cli.run("run", "stock", "--until-empty", *options, env=ENV | {"FAULT": "import time; time.sleep(8)"})
+    assert ("has made no progress" in result.err, result.code) == (gives_up, 4 if gives_up else 0)

@@ -63,6 +63,12 @@ class OutageTracker:
         self.cause: str | None = None
         self.health_cause: HealthCause | None = None
 
+    @property
+    def seconds(self) -> float:
+        """How long the current outage has lasted, or 0 if there is none."""
+        started_at = self._started_at
+        return 0.0 if started_at is None else self._monotonic() - started_at
+
     def record_failure(self, error: BaseException | str, min_delay: float, cause: str | None = None) -> float:
         """Record a failed attempt, and return the delay before the next one in seconds.
 

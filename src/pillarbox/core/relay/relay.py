@@ -52,13 +52,16 @@ class Relay(ABC):
                 any of its brokers to end, but raises all other errors, such as denied access and missing tables.
                 Messages for which the relay has no broker stay in the outbox. It does not prune old events.
                 Defaults to False.
-            outage_timeout: The maximum number of seconds to wait for an unavailable broker. If it is set, the relay
-                also raises unexpected errors instead of restarting. Defaults to waiting indefinitely.
+            outage_timeout: The maximum number of seconds to wait for an unavailable broker or database. If it is set,
+                the relay also raises unexpected errors instead of restarting. Defaults to waiting indefinitely.
             restart_on_any_error: Also restart after an error that waiting cannot resolve, instead of raising it.
                 ``pillarbox relay`` does this if it serves several outboxes. Defaults to False.
 
         Raises:
             BrokerUnavailableError: The broker was unavailable for ``outage_timeout`` seconds (PB-005).
+            DatabaseUnavailableError: The database was unavailable for ``outage_timeout`` seconds (PB-004).
+            DeadlineExceededError: ``until_empty`` is set, and the relay got no partition within ``outage_timeout``
+                plus one lease (PB-075).
             BrokerMismatchError: ``until_empty`` is set and the outbox is recorded as using another broker (PB-155).
             PillarboxError: An error that waiting cannot resolve, such as an invalid URL, a missing client library or
                 a duplicate relay ID.
