@@ -156,5 +156,8 @@ def test_a_run_waits_for_a_slow_handler_unless_it_ignores_its_timeout(
 ) -> None:
     (cli.folder / "shop.py").write_text(APP + SHORT_STALL_TIMEOUT.replace("1.5", "4"))
     shop.add_events(1)
-    result = cli.run("run", "stock", "--until-empty", *options, env=ENV | {"FAULT": "import time; time.sleep(8)"})
+    assert cli.run("relay", "--until-empty", env=ENV).code == 0
+
+    env = ENV | {"FAULT": "import time; time.sleep(8)"}
+    result = cli.run("consume", "stock", "--until-empty", *options, env=env)
     assert ("has made no progress" in result.err, result.code) == (gives_up, 4 if gives_up else 0)

@@ -55,10 +55,11 @@ def test_a_task_that_once_waited_for_its_broker_does_not_keep_a_run_that_cannot_
     with pytest.raises(BrokerUnavailableError):
         run_until_empty(OutboxForm("tasks").apply(make_relay(outbox, frozen, **SHORT_LEASE)), outage_timeout=0)
 
+    outbox.add([message("k", 2, TASK_QUEUE), *messages(50, 1, TASK_QUEUE)])
     for _ in range(2):  # The last run starts with both holds, so it never retries the key.
         run_until_empty(make_relay(outbox, MemoryPublisher()), outage_timeout=FOREVER)
 
-    assert sorted(str(hold.cause) for hold in outbox.tables.holds.values()) == ["broker-unavailable", "no-broker"]
+    assert {hold.cause for hold in outbox.tables.holds.values()} == {"broker-unavailable", "no-broker"}
 
 
 def test_a_run_waits_for_the_retry_of_a_single_key_whose_broker_was_unavailable(
