@@ -25,6 +25,7 @@ from pillarbox.events.event import to_message
 from pillarbox.frameworks.celery import configure, delay, once
 from pillarbox.frameworks.celery.capture import capture_events
 from pillarbox.frameworks.celery.tasks import make_signature
+from pillarbox.testing import OutboxRecorder
 from pillarbox_lab.proxy import FaultProxy
 from services.waiting import wait_until
 from tests.support.frameworks.workers import installed_engine, log_work, logged_work, worker
@@ -148,7 +149,10 @@ def test_the_configured_outbox_is_used(app, engine):
         delay(session, app.tasks["double"], 1)
 
 
-def test_delay_must_be_awaited_with_an_async_session(app, engine, pillarbox_outbox):
+@pytest.mark.filterwarnings("ignore:.*was never awaited")
+def test_delay_must_be_awaited_with_an_async_session(app, engine):
+    recorder = OutboxRecorder()  # The fixture would fail this test, which omits an `await` on purpose.
+
     async def work():
         async_engine = create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"))
         async with AsyncSession(async_engine) as session:
@@ -160,7 +164,8 @@ def test_delay_must_be_awaited_with_an_async_session(app, engine, pillarbox_outb
         await async_engine.dispose()
         return task_id
 
-    assert asyncio.run(work()) == str(pillarbox_outbox.committed().one().id)
+    with recorder.listening():
+        assert asyncio.run(work()) == str(recorder.committed().one().id)
 
 
 def test_an_eager_task_runs_after_the_commit_with_its_task_id(app, engine, pillarbox_outbox):
