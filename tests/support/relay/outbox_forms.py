@@ -39,7 +39,7 @@ class PublisherApplication(FakeApplication):
     @contextmanager
     def connect(self, timeout: float) -> Iterator[Send]:
         self._publisher.open()
-        yield lambda message: self._publisher.publish([message])[0]
+        yield self._publisher.publish
 
 
 @dataclass

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from inspect import signature
 from typing import Any, Final
@@ -58,12 +58,12 @@ class DramatiqApplication(TaskApplication):
         if self._is_redis:
             self._connect_to_redis()
         if not self._is_rabbitmq:
-            yield self._send
+            yield self._send_each
             return
 
         _ = self._broker.channel  # The broker opens one connection for each thread, when the thread first uses it.
         try:
-            yield self._send
+            yield self._send_each
         finally:
             del self._broker.connection
 
@@ -88,6 +88,9 @@ class DramatiqApplication(TaskApplication):
     @contextmanager
     def open_redis_client(self, timeout: float) -> Iterator[Any]:
         yield self._broker.client
+
+    def _send_each(self, messages: Sequence[Message]) -> list[Outcome]:
+        return [self._send(message) for message in messages]  # Dramatiq has no API for groups, so there is only one.
 
     def _send(self, message: Message) -> Outcome:
         try:

@@ -4,31 +4,42 @@ from __future__ import annotations
 
 import queue
 import threading
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import replace
 from typing import Any, Final
 
-from pillarbox.brokers.ordering import OUT_OF_TIME, publish_one_by_one
-from pillarbox.brokers.publishing import BrokerIdentity, Confirmed, Outcome, Publisher, PublisherCapabilities, Rejected
+from pillarbox.brokers.ordering import proves_outage
+from pillarbox.brokers.publishing import (
+    SLOW_FAILURE_SECONDS,
+    BrokerIdentity,
+    Outcome,
+    Publisher,
+    PublisherCapabilities,
+    Unknown,
+    cause_of,
+    to_unavailable,
+)
+from pillarbox.brokers.tasks.batch import TaskBatch, is_refusal
 from pillarbox.brokers.tasks.errors import cause_of_reply
 from pillarbox.errors import AccessDeniedError, BrokerError, BrokerUnavailableError
 from pillarbox.events.message import Message
 from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.text.logs import LogRateLimiter, get_logger
+
+log = get_logger("pillarbox.relay")
 
 _BATCH_SECONDS: Final = 1.0
-"""Tasks are sent one at a time. After this time, the rest wait for the next batch, so that events get their turn."""
+"""After this time, the remaining tasks wait for the next batch, so that events get their turn."""
 
 _CONNECT_SECONDS: Final = 120.0
 """The time for the application's client to try all its addresses. pika, for example, needs 15 s to skip one."""
 
 _MAX_UNRESPONSIVE_CONNECTIONS: Final = 8
 
-_Route = tuple[str, str | None]
-
-Send = Callable[[Message], Outcome]
-"""Sends one task and returns its outcome. It raises an exception if the connection fails."""
+Send = Callable[[Sequence[Message]], list[Outcome]]
+"""Sends one task or a group of tasks, and returns the broker's answer for each. It raises if any answer is unknown."""
 
 
 class TaskApplication(ABC):
@@ -45,6 +56,10 @@ class TaskApplication(ABC):
     identity: BrokerIdentity
     problem: str = ""
     is_tested: bool = False
+
+    def can_group(self, message: Message) -> bool:
+        """Return True if the client can send this task together with others, and still learns the answer for each."""
+        return False
 
     @abstractmethod
     def connect(self, timeout: float) -> AbstractContextManager[Send]:
@@ -80,6 +95,7 @@ class TaskPublisher(Publisher):
         self._connect_timeout = connect_timeout
         self._connection: _Connection | None = None
         self._threads: list[threading.Thread] = []
+        self._log_limiter = LogRateLimiter()
 
     def identity(self) -> BrokerIdentity:
         return self._application.identity
@@ -94,28 +110,39 @@ class TaskPublisher(Publisher):
             connection.close()
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
-        """Send the tasks. Once a queue has refused a task, its other tasks in this batch wait without being tried.
+        """Send the tasks, singly or in groups. `TaskBatch` chooses which go next."""
+        batch = TaskBatch(messages, unordered, self._application.can_group)
+        deadline = time.monotonic() + _BATCH_SECONDS
 
-        Each refusal costs a new connection, so the backlog of a full queue would otherwise delay all other messages.
-        """
-        refusals: dict[_Route, Rejected] = {}
+        while time.monotonic() < deadline and (group := batch.next_group()):
+            try:
+                connection = self._connect(self._timeout)
+            except BrokerError as error:
+                return batch.end_with_outage(group, to_unavailable(error))
 
-        def send_unless_refused(message: Message) -> Outcome:
-            route = _route_of(message)
-            if route in refusals:
-                return refusals[route]
+            started_at = time.monotonic()
+            try:
+                outcomes = connection.send([messages[index] for index in group])
+            except Exception as error:  # noqa: BLE001 - each client library has its own exception types
+                self.close()
+                reason = f"{type(error).__name__}: {error}"
+                if _is_outage(error, seconds=time.monotonic() - started_at):
+                    unknown = Unknown(reason, certain=proves_outage(error), cause=cause_of(error))
+                    return batch.end_with_outage(group, unknown)
 
-            outcome = self._send(message)
-            if isinstance(outcome, Rejected) and outcome.scope != "event":
-                refusals[route] = replace(outcome, certain=True)  # A task that was not tried never uses an attempt.
-                self.close()  # The broker may have closed the channel or lost the queue. Declare the queue again.
-            return outcome
+                # If the broker has stopped, the next connection fails. Otherwise a task or its queue may be the cause.
+                self._log_interruption(messages[group[0]].destination, reason)
+                batch.record_interruption(group, reason)
+            else:
+                batch.record_answers(group, outcomes)
+                if any(map(is_refusal, outcomes)):
+                    self.close()  # The broker may have closed the channel or lost the queue. Declare the queue again.
 
-        outcomes = publish_one_by_one(messages, unordered, send_unless_refused, _BATCH_SECONDS)
-        return [
-            refusals.get(_route_of(message), outcome) if outcome is OUT_OF_TIME else outcome
-            for message, outcome in zip(messages, outcomes, strict=True)
-        ]
+        return batch.end()
+
+    def _log_interruption(self, destination: str, reason: str) -> None:
+        if self._log_limiter.allow(destination, time.monotonic()) is not None:
+            log.warning("some tasks for %r were not confirmed, and may arrive twice: %s", destination, reason)
 
     def _connect(self, timeout: float) -> _Connection:
         if self._connection is not None:
@@ -144,17 +171,11 @@ class TaskPublisher(Publisher):
         self._connection = connection
         return connection
 
-    def _send(self, message: Message) -> Outcome:
-        connection = self._connect(self._timeout)
-        try:
-            return connection.send(message)
-        except Exception:
-            self.close()
-            raise
 
-
-def _route_of(message: Message) -> _Route:
-    return message.destination, message.routing_key
+def _is_outage(error: Exception, seconds: float) -> bool:
+    """Return True if the error, which came after ``seconds``, stops all of the broker's tasks."""
+    has_timed_out = isinstance(error, TimeoutError) or seconds >= SLOW_FAILURE_SECONDS  # A client has its own types.
+    return has_timed_out or proves_outage(error)
 
 
 class _Connection:
@@ -163,23 +184,23 @@ class _Connection:
     def __init__(self, application: TaskApplication, timeout: float) -> None:
         self._application = application
         self._timeout = timeout
-        self._messages: queue.SimpleQueue[Message | None] = queue.SimpleQueue()  # None ends the thread.
-        self._answers: queue.SimpleQueue[Outcome | Exception] = queue.SimpleQueue()
+        self._groups: queue.SimpleQueue[Sequence[Message] | None] = queue.SimpleQueue()  # None ends the thread.
+        self._answers: queue.SimpleQueue[list[Outcome] | Exception] = queue.SimpleQueue()
         self.thread = create_thread(target=self._run, name="pillarbox-tasks", daemon=True)
 
     def open(self, timeout: float) -> None:
         self.thread.start()
         self._wait_for_answer(timeout)
 
-    def send(self, message: Message) -> Outcome:
-        self._messages.put(message)
+    def send(self, group: Sequence[Message]) -> list[Outcome]:
+        self._groups.put(group)
         return self._wait_for_answer(self._timeout)
 
     def close(self) -> None:
         """Let the thread disconnect and end. Do not wait for that, because the broker may not respond."""
-        self._messages.put(None)
+        self._groups.put(None)
 
-    def _wait_for_answer(self, timeout: float) -> Outcome:
+    def _wait_for_answer(self, timeout: float) -> list[Outcome]:
         try:
             answer = self._answers.get(timeout=timeout)
         except queue.Empty:
@@ -192,8 +213,8 @@ class _Connection:
     def _run(self) -> None:
         try:
             with self._application.connect(self._timeout) as send:
-                self._answers.put(Confirmed())  # This answers `open`.
-                while (message := self._messages.get()) is not None:
-                    self._answers.put(send(message))
+                self._answers.put([])  # This answers `open`.
+                while (group := self._groups.get()) is not None:
+                    self._answers.put(send(group))
         except Exception as error:  # noqa: BLE001 - raised again in the thread that waits for the answer
             self._answers.put(error)

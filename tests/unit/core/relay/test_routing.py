@@ -3,7 +3,6 @@
 import threading
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import replace
 from typing import NoReturn
 
 import pytest
@@ -11,7 +10,6 @@ import pytest
 from pillarbox import RelaySettings, Topic
 from pillarbox.brokers import BrokerIdentity, Confirmed, Message, Outcome, Publisher, Rejected, Unavailable, Unknown
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.brokers.ordering import OUT_OF_TIME
 from pillarbox.brokers.publishing import InFlightBatch, Withheld
 from pillarbox.brokers.tasks.publisher import Send, TaskApplication, TaskPublisher
 from pillarbox.core.relay.routing import Router
@@ -19,7 +17,6 @@ from pillarbox.core.relay.sql.broker_registry import BrokerGuard
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox_lab.conformance.publisher_harness import message
 from tests.support.deadlines import FOREVER
-from tests.support.fake_clock import FakeClock
 from tests.support.relay.applications import FakeApplication
 
 REFUSED = Rejected("the broker refused it")
@@ -35,7 +32,7 @@ class Shop(FakeApplication):
 
     @contextmanager
     def connect(self, timeout: float) -> Iterator[Send]:
-        yield answer
+        yield lambda group: list(map(answer, group))
 
 
 def event(key: str, payload: bytes = b"accepted") -> Message:
@@ -133,7 +130,7 @@ def test_a_task_is_sent_once_however_long_the_events_of_its_batch_take() -> None
     class Recording(Shop):
         @contextmanager
         def connect(self, timeout: float) -> Iterator[Send]:
-            yield lambda message: sent.append(message) or Confirmed()
+            yield lambda group: sent.extend(group) or [Confirmed()]
 
     class Slow(MemoryPublisher):
         def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> InFlightBatch:
@@ -161,41 +158,13 @@ def test_events_without_a_broker_wait_even_before_the_first_task() -> None:
     assert (outcome.scope, outcome.certain, outcome.cause) == ("destination", True, "no-broker")
 
 
-@pytest.mark.parametrize("has_time_left", [True, False])
-def test_a_queue_that_has_refused_a_task_is_not_tried_again_in_that_batch(
-    has_time_left: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    clock = FakeClock()
-    monkeypatch.setattr("pillarbox.brokers.ordering.time", clock)
-    full = Rejected("the queue is full", scope="route")
-    tried = []
-
-    def send(message: Message) -> Outcome:
-        tried.append(message)
-        clock.advance(0 if has_time_left else 60)
-        return full if message.destination == "celery:shop/mail" else Confirmed()
-
-    class Refusing(Shop):
-        @contextmanager
-        def connect(self, timeout: float) -> Iterator[Send]:
-            yield send
-
-    first, second = task(), task()
-    other_queue = task()._replace(destination="celery:shop/bills")
-    with closing(TaskPublisher(Refusing(), timeout=FOREVER)) as publisher:
-        outcomes = publisher.publish([first, second, other_queue])
-
-    assert second not in tried
-    assert outcomes == [full, replace(full, certain=True), Confirmed() if has_time_left else OUT_OF_TIME]
-
-
 def test_a_late_confirmation_is_not_taken_for_that_of_the_next_task() -> None:
     may_answer = threading.Event()
 
     class Late(Shop):
         @contextmanager
         def connect(self, timeout: float) -> Iterator[Send]:
-            yield lambda message: may_answer.wait(FOREVER) and answer(message)
+            yield lambda group: may_answer.wait(FOREVER) and list(map(answer, group))
 
     with closing(TaskPublisher(Late(), timeout=0.2)) as publisher:
         assert list(map(type, publisher.publish([task()]))) == [Unknown]

@@ -1,0 +1,64 @@
+"""Collects RabbitMQ's answers for a group of Celery tasks. Kombu itself can only wait for one task at a time."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected
+from pillarbox.brokers.tasks.errors import FULL_QUEUE, cause_of_reply
+
+
+class Confirmations:
+    """Turns on publisher confirms for a py-amqp channel, and matches the answers with the tasks.
+
+    RabbitMQ numbers a channel's messages from 1, and may answer them in any order, or several at once. It *returns* a
+    message that reaches no queue, and then still acknowledges it.
+
+    After an exception, the connection must not be used again: py-amqp reopens a closed channel without confirms.
+    """
+
+    def __init__(self, channel: Any) -> None:
+        self._connection = channel.connection
+        self._last_tag = 0
+        self._unanswered: dict[int, object] = {}  # The task ID for each delivery tag.
+        self._outcomes: dict[int, Outcome] = {}
+
+        channel.events["basic_ack"].add(self._on_ack)
+        channel.events["basic_nack"].add(self._on_nack)
+        channel.events["basic_return"].add(self._on_return)
+        channel.confirm_select()
+
+    def expect(self, task_id: object) -> None:
+        """Record the task that is published next. This must be called once for each message on the channel."""
+        self._last_tag += 1
+        self._unanswered[self._last_tag] = task_id
+
+    def wait(self, timeout: float) -> list[Outcome]:
+        """Return the outcomes of the tasks that were published since the previous call, in the same order."""
+        while self._unanswered:
+            self._connection.drain_events(timeout=timeout)
+
+        outcomes = [self._outcomes[tag] for tag in sorted(self._outcomes)]
+        self._outcomes.clear()
+        return outcomes
+
+    def _on_ack(self, tag: int, includes_earlier: bool) -> None:
+        self._record_answer(tag, Confirmed(), includes_earlier=includes_earlier)
+
+    def _on_nack(self, tag: int, includes_earlier: bool) -> None:
+        self._record_answer(tag, Rejected(FULL_QUEUE, scope="route"), includes_earlier=includes_earlier)
+
+    def _record_answer(self, last_tag: int, outcome: Outcome, *, includes_earlier: bool) -> None:
+        tags = [tag for tag in self._unanswered if tag <= last_tag] if includes_earlier else [last_tag]
+        for tag in tags:
+            del self._unanswered[tag]
+            self._outcomes.setdefault(tag, outcome)  # A task that was returned stays rejected.
+
+    def _on_return(self, error: Exception, _exchange: str, _routing_key: str, message: Any) -> None:
+        """Reject each task that may be the returned one. A return has no tag, and two tasks can have the same ID."""
+        returned_id = (message.headers or {}).get("id")
+        tags = [tag for tag, task_id in self._unanswered.items() if task_id == returned_id]
+
+        rejected = Rejected(f"{type(error).__name__}: {error}", scope="route", cause=cause_of_reply(error))
+        for tag in tags or self._unanswered:  # An ID that is not a string may come back with another type.
+            self._outcomes[tag] = rejected

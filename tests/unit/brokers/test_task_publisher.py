@@ -1,0 +1,200 @@
+"""The publisher of tasks chooses their order and groups, and tells a bad task from a bad queue and from an outage."""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import replace
+
+import pytest
+
+from pillarbox import Topic
+from pillarbox.brokers import BrokerIdentity, Confirmed, Message, Outcome, Rejected, Unavailable, Unknown
+from pillarbox.brokers.ordering import OUT_OF_TIME
+from pillarbox.brokers.publishing import Withheld
+from pillarbox.brokers.tasks.publisher import Send, TaskPublisher
+from pillarbox_lab.conformance.publisher_harness import message
+from tests.support.deadlines import FOREVER
+from tests.support.fake_clock import FakeClock
+from tests.support.relay.applications import FakeApplication
+
+FULL = Rejected("the queue is full", scope="route")
+NOT_TRIED = replace(FULL, certain=True)
+TEMPLATE = message(Topic("orders"))
+
+
+@pytest.fixture(autouse=True)
+def clock(monkeypatch: pytest.MonkeyPatch) -> FakeClock:
+    clock = FakeClock()
+    monkeypatch.setattr("pillarbox.brokers.tasks.publisher.time", clock)
+    return clock
+
+
+class Shop(FakeApplication):
+    """Answers each task with a function. ``groups`` has the numbers of the tasks in each group that it has received."""
+
+    name = "celery:shop"
+    identity = BrokerIdentity("memory")
+
+    def __init__(self, answer: Callable[[Message], Outcome] = lambda task: Confirmed()) -> None:
+        self.groups: list[list[int]] = []
+        self.is_down = False
+        self._answer = answer
+
+    def can_group(self, message: Message) -> bool:
+        return True
+
+    @contextmanager
+    def connect(self, timeout: float) -> Iterator[Send]:
+        if self.is_down:
+            raise ConnectionResetError
+        yield self._send
+
+    def _send(self, group: Sequence[Message]) -> list[Outcome]:
+        self.groups.append(list(map(number_of, group)))
+        return list(map(self._answer, group))
+
+    def publish(self, batch: list[Message]) -> list[Outcome]:
+        with closing(TaskPublisher(self, timeout=FOREVER)) as publisher:
+            return publisher.publish(batch)
+
+
+def task(number: int, queue: str = "mail", size: int = 10, key: str | None = None) -> Message:
+    """Return the task of the call with this number."""
+    destination = f"celery:shop/{queue}"
+    return TEMPLATE._replace(event_id=f"{number:05}", destination=destination, payload=bytes(size), key=key)
+
+
+def tasks(count: int) -> list[Message]:
+    return [task(number) for number in range(count)]
+
+
+def number_of(task: Message) -> int:
+    return int(task.event_id)
+
+
+def refuse_large(task: Message) -> Outcome:
+    return FULL if len(task.payload) > 100 else Confirmed()
+
+
+# Groups and order
+
+
+def test_a_queues_tasks_leave_in_the_order_of_their_calls_and_in_groups_of_up_to_100() -> None:
+    shop = Shop()
+    assert shop.publish(tasks(250)[::-1]) == [Confirmed()] * 250
+    assert shop.groups == [[0], [*range(1, 101)], [*range(101, 201)], [*range(201, 250)]]
+
+
+def test_queues_take_turns() -> None:
+    shop = Shop()
+    shop.publish([*tasks(200), task(200, "urgent")])
+    assert shop.groups[:2] == [[0], [200]]
+
+
+def test_a_large_task_goes_alone_and_a_group_has_a_limited_size() -> None:
+    shop = Shop()
+    shop.publish([*tasks(3), task(3, size=20_000), *(task(number, size=16_000) for number in range(4, 24))])
+    assert list(map(len, shop.groups)) == [1, 2, 1, 16, 4]
+
+
+def test_the_tasks_of_a_key_go_singly_in_the_batchs_order_and_wait_for_a_refused_one() -> None:
+    shop = Shop(refuse_large)
+    batch = [task(4, key="a"), task(3, key="a"), task(2, key="a", size=200), task(1, key="a"), task(0, key="b")]
+
+    assert list(map(type, shop.publish(batch))) == [Confirmed, Confirmed, Rejected, Withheld, Confirmed]
+    assert shop.groups == [[4], [3], [2], [0]]
+
+
+# Refusals
+
+
+@pytest.mark.parametrize("large", [{0}, {7}, {0, 1, 2, 3, 4, 5, 6, 7, 8, 9}, {5, 6, 7, 8, 9, 19}])
+def test_tasks_that_are_refused_for_their_size_delay_no_other_task(large: set[int]) -> None:
+    batch = [task(number, size=50_000 if number in large else 10) for number in range(20)]
+    outcomes = Shop(refuse_large).publish(batch)
+    assert {number for number, outcome in enumerate(outcomes) if outcome != Confirmed()} == large
+
+
+def test_the_smallest_task_does_not_overtake_another_one_of_its_key() -> None:
+    shop = Shop(refuse_large)
+    large = [task(number, size=200, key=key) for number, key in enumerate("abcd")]
+    shop.publish([*large, task(4, key="e", size=50), task(5, key="e", size=1)])
+    assert shop.groups == [[0], [1], [2], [4], [3], [5]]
+
+
+def test_a_full_queue_costs_four_tries_and_delays_no_other_queue_or_routing_key() -> None:
+    shop = Shop(lambda task: FULL if number_of(task) < 50 else Confirmed())
+    outcomes = shop.publish([*tasks(50), task(50, "bills"), task(51)._replace(routing_key="other")])
+
+    assert outcomes == [FULL] * 4 + [NOT_TRIED] * 46 + [Confirmed()] * 2
+    assert len(shop.groups) == 6
+
+
+def test_a_queue_that_fills_up_gets_no_further_group() -> None:
+    shop = Shop(lambda task: FULL if number_of(task) >= 50 else Confirmed())
+    assert shop.publish(tasks(500)) == [Confirmed()] * 50 + [FULL] * 54 + [NOT_TRIED] * 396
+    assert list(map(len, shop.groups)) == [1, 100, 1, 1, 1]
+
+
+@pytest.mark.parametrize("has_accepted_one", [True, False])
+def test_after_a_slow_refusal_the_backlog_waits_only_if_its_queue_has_accepted_nothing(
+    has_accepted_one: bool, clock: FakeClock
+) -> None:
+    def answer(task: Message) -> Outcome:
+        if number_of(task) == 0:
+            return Confirmed()
+        clock.advance(60)
+        return FULL
+
+    first = [task(0)] if has_accepted_one else []
+    *_, refused, last = Shop(answer).publish([*first, task(1, size=50_000), task(2)])
+    assert (refused, last) == (FULL, OUT_OF_TIME if has_accepted_one else NOT_TRIED)
+
+
+# Broken connections
+
+
+def break_on(numbers: range) -> Callable[[Message], Outcome]:
+    def answer(task: Message) -> Outcome:
+        if number_of(task) in numbers:
+            raise ConnectionResetError("reset by the broker")
+        return Confirmed()
+
+    return answer
+
+
+def test_a_task_that_breaks_the_connection_repeats_one_group_and_fails_alone() -> None:
+    shop = Shop(break_on(range(2, 5, 2)))
+    broken = Unknown("ConnectionResetError: reset by the broker", scope="route")
+
+    assert shop.publish(tasks(6)) == [Confirmed(), Confirmed(), broken, Confirmed(), broken, Confirmed()]
+    assert shop.groups == [[0], [1, 2, 3, 4, 5], [1], [2], [3], [4], [5]]
+
+
+def test_a_queue_whose_tasks_all_break_the_connection_costs_five_tries() -> None:
+    shop = Shop(break_on(range(50)))
+    *failures, other = shop.publish([*tasks(50), task(50, "bills")])
+
+    assert (other, {failure.scope for failure in failures}) == (Confirmed(), {"route"})
+    assert len(shop.groups) == 6
+
+
+def test_a_group_may_have_been_stored_if_its_broker_has_stopped() -> None:
+    def answer(task: Message) -> Outcome:
+        shop.is_down = number_of(task) == 50
+        return break_on(range(50, 51))(task)
+
+    shop = Shop(answer)
+    first, *failures = shop.publish(tasks(110))
+
+    assert first == Confirmed()
+    assert list(map(type, failures)) == [Unknown] * 100 + [Unavailable] * 9
+    assert {failure.scope for failure in failures} == {"broker"}
+
+
+def test_a_connection_that_breaks_slowly_is_an_outage(clock: FakeClock) -> None:
+    def answer(task: Message) -> Outcome:
+        clock.advance(3)
+        raise ConnectionResetError
+
+    outcomes = Shop(answer).publish(tasks(2))
+    assert [(type(outcome), outcome.scope) for outcome in outcomes] == [(Unknown, "broker"), (Unavailable, "broker")]
