@@ -1,4 +1,4 @@
-"""TCP proxies that simulate the network between an application and its database or Kafka cluster."""
+"""TCP proxies that simulate the network between an application and its database or broker."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from ctypes import c_int64
+from urllib.parse import urlsplit
 
 from sqlalchemy import make_url
 
@@ -87,14 +88,40 @@ def delayed_kafka(milliseconds: float) -> Iterator[str]:
             listener = stack.enter_context(socket.create_server((route.advertised.host, route.advertised.port)))
             listeners[listener] = (route.real.host, route.real.port)
 
-        arguments = (listeners, milliseconds / 1000)
-        proxy = multiprocessing.get_context("spawn").Process(target=_serve_brokers, args=arguments, daemon=True)
-        proxy.start()
-        try:
+        with _overlapping_proxy(listeners, milliseconds):
             yield "kafka://" + ",".join(f"{route.advertised.host}:{route.advertised.port}" for route in routes)
-        finally:
-            proxy.kill()
-            proxy.join()
+
+
+@contextmanager
+def delayed_servers(urls: Sequence[str], milliseconds: float) -> Iterator[Sequence[str]]:
+    """Yield URLs for the same servers, with a delay like that of `delayed_kafka`. Each URL must name its port."""
+    if not milliseconds:
+        yield urls
+        return
+
+    with ExitStack() as stack:
+        listeners = {}
+        delayed_urls = []
+        for server in map(urlsplit, urls):
+            listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+            listeners[listener] = (str(server.hostname), server.port or 0)
+            login, at, _ = server.netloc.rpartition("@")
+            delayed_urls.append(server._replace(netloc=f"{login}{at}127.0.0.1:{listener.getsockname()[1]}").geturl())
+
+        with _overlapping_proxy(listeners, milliseconds):
+            yield delayed_urls
+
+
+@contextmanager
+def _overlapping_proxy(listeners: dict[socket.socket, tuple[str, int]], milliseconds: float) -> Iterator[None]:
+    arguments = (listeners, milliseconds / 1000)
+    proxy = multiprocessing.get_context("spawn").Process(target=_serve_brokers, args=arguments, daemon=True)
+    proxy.start()
+    try:
+        yield
+    finally:
+        proxy.kill()
+        proxy.join()
 
 
 def _serve_brokers(listeners: dict[socket.socket, tuple[str, int]], seconds: float) -> None:

@@ -33,7 +33,10 @@ _HANDLERS = {
         "en": "Handlers: one INSERT through a session, events/s",
         "zh": "处理函数：通过 session 执行一条 INSERT，事件/秒",
     },
-    "handlers-network": {"en": "The same with a {delay_ms:g} ms network", "zh": "同上，网络延迟 {delay_ms:g} ms"},
+    "handlers-network": {
+        "en": "The same with a {delay_ms:g} ms network (by default, we use 5 connections and PgQueuer 15)",
+        "zh": "同上，网络延迟 {delay_ms:g} ms（默认配置下，Pillarbox 使用 5 个连接，PgQueuer 使用 15 个）",
+    },
     "handlers-latency-session": {
         "en": "Latency: commit to that INSERT, median ms",
         "zh": "延迟：从提交到这条 INSERT，中位数，ms",

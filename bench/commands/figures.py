@@ -178,7 +178,7 @@ def render_sections(results: Results) -> dict[str, str]:
         "idle": table("idle", _idle, "Database", "Relay, share of a core", "Database server, share of a core"),
         "wake-cost": table("wake-cost", _wake_cost, "Commits per second", "With waking", "Without", "Ratio"),
         "takeover": table("takeover", _takeover, "Failure", "Database", "Wait, s"),
-        "tasks": table("tasks", tasks.rows, *tasks.HEADINGS),
+        "tasks": tasks.render_tables(results["tasks"]) if "tasks" in results else NOT_RECORDED,
         "writes": table("write", _writes, "Database", *writes),
         "history": table("history", _history, "Database", *history),
         "week": _week(_of_kind(results, "week")),

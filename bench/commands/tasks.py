@@ -1,137 +1,191 @@
-"""Compare how fast a relay sends stored Celery tasks with how fast Celery's own `delay()` sends them.
+"""Compare Pillarbox's relay for Celery tasks with django-celery-outbox (the peer), and with Celery's own `delay()`.
 
-Both sides use one thread and the same Celery application. The relay has default settings, and its time includes its
-start-up and its receipts. Storing the tasks is not measured. The relay always waits for RabbitMQ's confirmations, but
-`delay()` does so only with `confirm_publish`.
+- `backlog`: tasks per second from PostgreSQL to Redis and to RabbitMQ, on loopback and with 2 ms to both servers.
+  A round lasts from the first task's arrival until the last one's, or for `--seconds`. It also counts the connections.
+- `latency`: the time from a single task's commit until a consumer receives it, on loopback.
+
+Pillarbox has its default settings. The peer has four threads and batches of 1,000, and polls every 0.1 s.
+Both wait for RabbitMQ's confirmations. The first run installs the peer into ``.bench/peers``.
 """
 
 from __future__ import annotations
 
 import argparse
 import time
-from collections.abc import Iterator
-from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any
-
-from sqlalchemy import NullPool, create_engine
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from statistics import median
+from typing import Any
 
 from bench import machine
+from bench.peers.contenders import install_peers
 from bench.runs import Summary
-from bench.servers import find_server, fresh_database, fresh_virtual_host, install_tables, log_progress
-from bench.tables import Figure
-from pillarbox import relay_for
+from bench.servers import find_server, log_progress
+from bench.tables import NOT_RECORDED, Figure, Row, describe_recording, markdown_table
+from bench.task_relays import PEER, RELAY, Side, measure_backlog, measure_latencies, open_queue, store_backlog
 from services.access import unique
 
-if TYPE_CHECKING:
-    from celery import Celery
+_BROKERS = {"redis": "Redis", "rabbitmq": "RabbitMQ"}
 
-HEADINGS = ("Tasks per second", "Pillarbox's relay", "Celery's `delay()`", "Ratio")
-TASKS_PER_TRANSACTION = 500
+_SETUPS = {
+    "redis": ("redis", 0),
+    "redis-2ms": ("redis", 2),
+    "rabbitmq": ("rabbitmq", 0),
+    "rabbitmq-2ms": ("rabbitmq", 2),
+}
 
-_ROWS = {
+_DELAY_ROWS = {
     "Redis": ("redis", "delay"),
     "RabbitMQ, `delay()` with confirmations": ("rabbitmq", "confirmed"),
     "RabbitMQ, `delay()` without confirmations": ("rabbitmq", "delay"),
 }
 
+_DELAY_SECONDS = 1.5
+
 
 def add_parser(commands: Any) -> None:
     parser: argparse.ArgumentParser = commands.add_parser(
-        "tasks", help="compare the relay with Celery's delay()", description=__doc__
+        "tasks", help="compare the relay with django-celery-outbox and Celery's delay()", description=__doc__
     )
-    parser.add_argument("--tasks", type=int, default=3_000, help="tasks in each round")
+    parser.add_argument("--cases", nargs="+", choices=("backlog", "latency"), default=["backlog", "latency"])
+    parser.add_argument("--tasks", type=int, default=20_000, help="the size of the backlog")
+    parser.add_argument("--seconds", type=float, default=5, help="the maximum duration of a round")
+    parser.add_argument("--single-tasks", type=int, default=15, help="tasks per round for the latency")
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument(
+        "--baseline", metavar="PYTHON", help="measure this interpreter's Pillarbox instead of the peers"
+    )
     parser.set_defaults(run=run, table=format_table)
 
 
 def run(options: argparse.Namespace) -> Summary:
-    """Return the tasks per second of every round, by broker and side. Each round starts with a different side."""
-    rates: dict[str, dict[str, list[float]]] = {}
-    for broker, sides in (("redis", ["relay", "delay"]), ("rabbitmq", ["relay", "delay", "confirmed"])):
-        rates[broker] = {side: [] for side in sides}
-        for _ in range(options.rounds):
-            for side in sides:
-                rate = measure(broker, side, options.tasks)
-                rates[broker][side].append(rate)
-                log_progress(f"{broker}, {side}: {rate:,.0f} tasks/s")
-
-            sides.append(sides.pop(0))
-
-    return {
+    summary: Summary = {
         "bench": "tasks",
-        "versions": {name: find_server(name).version for name in ("postgres", "redis", "rabbitmq")},
+        "versions": {name: find_server(name).version for name in ("postgres", *_BROKERS)},
         "tasks": options.tasks,
         "rounds": options.rounds,
-        "rates": rates,
-        "machine": machine.facts(),
     }
 
+    if options.baseline:
+        other = Side(PEER.name, options.baseline)
+        summary["peer"] = "Baseline"
+    else:
+        other = PEER
+        summary["peer"] = f"django-celery-outbox {install_peers()['django-celery-outbox']}"
 
-def measure(broker: str, side: str, count: int) -> float:
-    """Return the tasks per second of one round. Raise RuntimeError unless the queue then has each task once."""
+    if "backlog" in options.cases:
+        summary["rates"], summary["connections"] = _measure_backlogs([RELAY, other], options)
+    if "backlog" in options.cases and not options.baseline:
+        for broker, side in _DELAY_ROWS.values():
+            summary["rates"][broker][side] = [_measure_delay(broker, side) for _ in range(options.rounds)]
+    if "latency" in options.cases:
+        summary["latencies"] = {broker: _measure_medians([RELAY, other], broker, options) for broker in _BROKERS}
+
+    return summary | {"machine": machine.facts()}
+
+
+def _measure_backlogs(sides: Sequence[Side], options: argparse.Namespace) -> tuple[Summary, Summary]:
+    """Return the tasks per second and the connections of each round, by set-up and side. The sides take turns."""
+    rates: Summary = {name: defaultdict(list) for name in _SETUPS}
+    connections: Summary = {name: defaultdict(list) for name in _SETUPS}
+    queue = unique("bench")
+
+    with ExitStack() as stack:
+        templates = {side: stack.enter_context(store_backlog(side, queue, options.tasks)) for side in sides}
+        for name, (broker, delay_ms) in _SETUPS.items():
+            for side in [*sides] * options.rounds:
+                result = measure_backlog(
+                    side,
+                    templates[side],
+                    queue,
+                    broker,
+                    delay_ms=delay_ms,
+                    count=options.tasks,
+                    seconds=options.seconds,
+                )
+                rates[name][side.name].append(result.rate)
+                connections[name][side.name].append(result.connections)
+                log_progress(f"{name}, {side.name}: {result.rate:,.0f} tasks/s")
+
+    return rates, connections
+
+
+def _measure_delay(broker: str, side: str) -> float:
+    """Return the calls per second of a loop that sends tasks directly."""
     from celery import Celery
 
-    queue = unique("bench")
-    server = fresh_virtual_host() if broker == "rabbitmq" else nullcontext(find_server(broker).url)
-    with server as url, Celery("bench", broker=url, set_as_current=False, fixups=[]) as app:
-        app.conf.update(task_default_queue=queue, broker_transport_options={"confirm_publish": side == "confirmed"})
+    with open_queue(broker, unique("bench")) as (url, queue), Celery(broker=url, set_as_current=False) as app:
+        app.conf.update(
+            task_default_queue=queue.name, broker_transport_options={"confirm_publish": side == "confirmed"}
+        )
         task = app.task(name="bill", shared=False)(_bill)
+        task.delay(0)  # This connects.
 
-        seconds = _time_relay(app, task, count) if side == "relay" else _time_delay(task, count)
-        _check_and_delete_queue(app, queue, count)
+        count = 0
+        started_at = time.perf_counter()
+        while time.perf_counter() - started_at < _DELAY_SECONDS:
+            task.delay(count)
+            count += 1
 
-    return round(count / seconds, 1)
+        return round(count / (time.perf_counter() - started_at), 1)
 
 
 def _bill(order_id: int) -> None:
     """No worker runs this task."""
 
 
-def _time_delay(task: Any, count: int) -> float:
-    started_at = time.perf_counter()
-    for order_id in range(count):
-        task.delay(order_id)
-    return time.perf_counter() - started_at
+def _measure_medians(sides: Sequence[Side], broker: str, options: argparse.Namespace) -> dict[str, list[float]]:
+    """Return each side's median latency in each round."""
+    size = options.single_tasks
+    samples = measure_latencies(sides, unique("bench"), broker, size * options.rounds)
+    return {
+        name: [round(median(values[start : start + size]), 2) for start in range(0, len(values), size)]
+        for name, values in samples.items()
+    }
 
 
-def _time_relay(app: Celery, task: Any, count: int) -> float:
-    from pillarbox.frameworks.celery import delay
-
-    with fresh_database("postgres") as url:
-        install_tables(url)
-        engine = create_engine(url, poolclass=NullPool)
-        for first in range(0, count, TASKS_PER_TRANSACTION):
-            with engine.begin() as connection:
-                for order_id in range(first, min(first + TASKS_PER_TRANSACTION, count)):
-                    delay(connection, task, order_id)
-
-        relay = relay_for(url, tasks=app)
-        started_at = time.perf_counter()
-        relay.run(until_empty=True)
-        return time.perf_counter() - started_at
+def _compare(label: str, ours: Sequence[float], theirs: Sequence[float], spec: str = ",.0f") -> Row:
+    our_figure = Figure.median_of(ours)
+    their_figure = Figure.median_of(theirs)
+    return label, format(our_figure, spec), format(their_figure, spec), f"{our_figure.value / their_figure.value:.2f}"
 
 
-def _check_and_delete_queue(app: Celery, name: str, expected: int) -> None:
-    deadline = time.monotonic() + 10  # Without confirmations, the last tasks may not have arrived yet.
-    with app.connection_for_write() as connection:
-        queue = app.amqp.queues[name](connection.default_channel)
-        arrived = 0
-        while arrived < expected and time.monotonic() < deadline:
-            arrived = queue.queue_declare(passive=True).message_count
+def _peer_rows(summary: Summary) -> Iterator[Row]:
+    for name, (broker, delay_ms) in _SETUPS.items():
+        rates = summary.get("rates", {}).get(name, {})
+        if PEER.name in rates:
+            network = f", {delay_ms} ms network" if delay_ms else ""
+            yield _compare(f"{_BROKERS[broker]}{network}: tasks per second", rates[RELAY.name], rates[PEER.name])
 
-        queue.purge()
-        queue.delete()
+    for broker, latencies in summary.get("latencies", {}).items():
+        label = f"{_BROKERS[broker]}: one task, commit to consumer, median ms"
+        yield _compare(label, latencies[RELAY.name], latencies[PEER.name], ".1f")
 
-    if arrived != expected:
-        raise RuntimeError(f"{arrived} of {expected} tasks arrived")
+    if "connections" in summary:
+        for broker, label in _BROKERS.items():
+            ours, theirs = (_format_connections(summary["connections"][broker][side.name]) for side in (RELAY, PEER))
+            yield f"{label}: connections to the database and to the broker", ours, theirs, "-"
 
 
-def rows(summary: Summary) -> Iterator[tuple[str, ...]]:
-    for label, (broker, side) in _ROWS.items():
-        relay = Figure.median_of(summary["rates"][broker]["relay"])
-        plain = Figure.median_of(summary["rates"][broker][side])
-        yield label, f"{relay:,.0f}", f"{plain:,.0f}", f"{relay.value / plain.value:.2f}"
+def _format_connections(rounds: Sequence[dict[str, int]]) -> str:
+    return " and ".join(str(max(counts[server] for counts in rounds)) for server in ("database", "broker"))
+
+
+def _delay_rows(summary: Summary) -> Iterator[Row]:
+    for label, (broker, side) in _DELAY_ROWS.items():
+        rates = summary.get("rates", {}).get(broker, {})
+        if side in rates:
+            yield _compare(label, rates[RELAY.name], rates[side])
 
 
 def format_table(summary: Summary) -> str:
-    return "\n".join(" | ".join(row) for row in (HEADINGS, *rows(summary)))
+    tables = [
+        markdown_table(("", "Pillarbox's relay", summary.get("peer", ""), "Ratio"), _peer_rows(summary)),
+        markdown_table(("Tasks per second", "Pillarbox's relay", "Celery's `delay()`", "Ratio"), _delay_rows(summary)),
+    ]
+    return "\n\n".join(table for table in tables if table != NOT_RECORDED)
+
+
+def render_tables(summary: Summary) -> str:
+    return f"{format_table(summary)}\n\n{describe_recording(summary)}"

@@ -80,6 +80,7 @@ CASES = {
     "network": Case((*_WRITERS, HAND_WRITTEN), insert="session", delay_ms=2),
     # A default SQLAlchemy engine, which PgQueuer's handlers use in the other cases, opens up to 15 connections.
     "equal-connections": Case(_WRITERS, waits=True, insert="session", connections=15),
+    "network-equal-connections": Case((SYNC, ASYNC, PGQUEUER_WITH_INBOX), insert="session", delay_ms=2, connections=15),
     "read-wait-equal-connections": Case(
         (SYNC, ASYNC, PGQUEUER_WITH_INBOX), reads=True, waits=True, insert="session", connections=15
     ),

@@ -17,6 +17,7 @@ LABELS = {
     "wait": "Waits 50 ms",
     "session": "INSERT through a session",
     "network": "INSERT through a session, {delay_ms:g} ms network",
+    "network-equal-connections": "INSERT through a session, {delay_ms:g} ms network, {connections} connections each",
     "connection": "INSERT through the cheapest connection",
     "wait-session": "Waits 50 ms, then INSERT",
     "equal-connections": "Waits 50 ms, then INSERT, {connections} connections each",
