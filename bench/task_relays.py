@@ -76,7 +76,7 @@ def measure_backlog(
 ) -> Round:
     """Measure from the first task's arrival until the backlog has arrived, or for ``seconds``."""
     with (
-        fresh_database("postgres", template) as database,
+        fresh_database("postgres", template=urlsplit(template).path[1:]) as database,
         open_queue(broker, queue_name) as (broker_url, queue),
         delayed_servers([database, broker_url], delay_ms) as urls,
         side.start(queue_name, *urls, is_relay=True) as relay,

@@ -419,6 +419,16 @@ class TestHandlers:
         sections = render_sections({f"handlers-{case}": summary})
         assert sections["handlers"].startswith("|")
 
+    @pytest.mark.timeout(600)
+    @pytest.mark.usefixtures("postgres_url", "redis_url", "rabbitmq_url")
+    def test_tasks_are_compared_with_the_peer_and_with_delay(self, capsys: pytest.CaptureFixture[str]) -> None:
+        sizes = "--tasks 3000 --seconds 0.5 --rounds 1 --single-tasks 1"
+        assert main(["tasks", *sizes.split(), "--json"]) == 0
+
+        tables = render_sections({"tasks": json.loads(capsys.readouterr().out)})["tasks"]
+        for label in ("RabbitMQ, 2 ms network", "Redis: one task", "Redis: connections", "with confirmations"):
+            assert label in tables
+
     @pytest.mark.usefixtures("mysql_url")
     def test_a_quiet_service_is_measured_on_mysql(
         self, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
