@@ -227,7 +227,8 @@ def test_a_broker_that_closes_the_connection_on_each_task_delays_no_event(
                 delay(connection, app.signature("bill"))
 
         relay = relay_for(harness.url, harness.broker, RelaySettings(**FAST_SETTINGS), tasks=app, retention=None)
-        with with_intervals(relay, probe_interval=FOREVER).running():  # An outage would pause it for too long.
+        # A relay that searched for the task that breaks the connection would pause for a twentieth of this interval.
+        with with_intervals(relay, probe_interval=20 * FOREVER).running():
             for count in range(1, 4):
                 harness.add(key=f"key-{count}")
                 wait_until(lambda count=count: len(harness.arrived) == count)
