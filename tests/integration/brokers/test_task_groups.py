@@ -133,6 +133,7 @@ class Proxy:
     def __init__(self, url: str, fatal: bytes | None = None) -> None:
         parts = urlsplit(url)
         self.round_trips = 0
+        self.fatal_requests = 0
         self._target = (parts.hostname, parts.port)
         self._fatal = fatal
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -158,8 +159,12 @@ class Proxy:
                 select.select([client, server], [], [])
                 while select.select([client], [], [], 0.01)[0]:
                     request = client.recv(1 << 20)
-                    if not request or (self._fatal and self._fatal in request):
+                    if not request:
                         return
+                    if self._fatal and self._fatal in request:
+                        self.fatal_requests += 1
+                        return
+
                     server.sendall(request)
                     has_asked = True
 
@@ -227,14 +232,14 @@ def test_a_broker_that_closes_the_connection_on_each_task_delays_no_event(
                 delay(connection, app.signature("bill"))
 
         relay = relay_for(harness.url, harness.broker, RelaySettings(**FAST_SETTINGS), tasks=app, retention=None)
-        # A relay that searched for the task that breaks the connection would pause for a twentieth of this interval.
-        with with_intervals(relay, probe_interval=20 * FOREVER).running():
+        with with_intervals(relay, due_interval=FOREVER).running():  # Retries would close further connections.
             for count in range(1, 4):
                 harness.add(key=f"key-{count}")
                 wait_until(lambda count=count: len(harness.arrived) == count)
 
             wait_until(lambda: harness.states() == {"SENT": 3, "RETRY": 200})
 
+    assert proxy.fatal_requests < 50, "the events have waited while the relay tried each task"
     assert harness.sql("SELECT * FROM pillarbox_parked WHERE attempts > 0") == []
 
 
