@@ -42,6 +42,11 @@ class Round(NamedTuple):
     connections: dict[str, int]
 
 
+class Latencies(NamedTuple):
+    milliseconds: list[float]
+    connections: dict[str, int]
+
+
 @contextmanager
 def open_queue(broker: str, name: str) -> Iterator[tuple[str, Any]]:
     """Yield a broker's URL, and an empty Kombu queue on it."""
@@ -108,21 +113,23 @@ def _count_connections(relay: Child, database: str, broker: str) -> dict[str, in
     return {"database": ports.count(urlsplit(database).port or 0), "broker": ports.count(urlsplit(broker).port or 0)}
 
 
-def measure_latencies(sides: Sequence[Side], queue_prefix: str, broker: str, count: int) -> dict[str, list[float]]:
+def measure_latencies(sides: Sequence[Side], queue_prefix: str, broker: str, count: int) -> dict[str, Latencies]:
     """Return the milliseconds from each task's commit to a consumer. The sides take turns with single tasks."""
     with ExitStack() as stack:
         writers = {}
+        relays = {}
         for side in sides:
             queue = f"{queue_prefix}-{side.name}"
             database = stack.enter_context(fresh_database("postgres"))
             broker_url, _ = stack.enter_context(open_queue(broker, queue))
             writers[side.name] = stack.enter_context(side.start(queue, database, broker_url, is_relay=False))
             writers[side.name].request({"fill": 0}, START_TIMEOUT)
-            stack.enter_context(side.start(queue, database, broker_url, is_relay=True))
+            relay = stack.enter_context(side.start(queue, database, broker_url, is_relay=True))
+            relays[side.name] = (relay, database, broker_url)
 
         samples: dict[str, list[float]] = {name: [] for name in writers}
         for name in [*writers] * (WARM_UP_TASKS + count):
             time.sleep(random.uniform(0.02, 0.12))  # The tasks must not stay in step with the peer's polling.
             samples[name].append(writers[name].request({"time": 1}, START_TIMEOUT))
 
-    return {name: values[WARM_UP_TASKS:] for name, values in samples.items()}
+        return {name: Latencies(samples[name][WARM_UP_TASKS:], _count_connections(*relays[name])) for name in samples}

@@ -1,8 +1,10 @@
 """Compare Pillarbox's relay for Celery tasks with django-celery-outbox (the peer), and with Celery's own `delay()`.
 
 - `backlog`: tasks per second from PostgreSQL to Redis and to RabbitMQ, on loopback and with 2 ms to both servers.
-  A round lasts from the first task's arrival until the last one's, or for `--seconds`. It also counts the connections.
+  A round lasts from the first task's arrival until the last one's, or for `--seconds`.
 - `latency`: the time from a single task's commit until a consumer receives it, on loopback.
+
+Both cases also count each relay's connections at the end.
 
 Pillarbox has its default settings. The peer has four threads and batches of 1,000, and polls every 0.1 s.
 Both wait for RabbitMQ's confirmations. The first run installs the peer into ``.bench/peers``.
@@ -80,7 +82,9 @@ def run(options: argparse.Namespace) -> Summary:
         for broker, side in _DELAY_ROWS.values():
             summary["rates"][broker][side] = [_measure_delay(broker, side) for _ in range(options.rounds)]
     if "latency" in options.cases:
-        summary["latencies"] = {broker: _measure_medians([RELAY, other], broker, options) for broker in _BROKERS}
+        summary["single_tasks"] = {
+            broker: _measure_single_tasks([RELAY, other], broker, options) for broker in _BROKERS
+        }
 
     return summary | {"machine": machine.facts()}
 
@@ -135,14 +139,17 @@ def _bill(order_id: int) -> None:
     """No worker runs this task."""
 
 
-def _measure_medians(sides: Sequence[Side], broker: str, options: argparse.Namespace) -> dict[str, list[float]]:
-    """Return each side's median latency in each round."""
+def _measure_single_tasks(sides: Sequence[Side], broker: str, options: argparse.Namespace) -> Summary:
+    """Return each side's median latency in each round, and its connections."""
     size = options.single_tasks
-    samples = measure_latencies(sides, unique("bench"), broker, size * options.rounds)
-    return {
-        name: [round(median(values[start : start + size]), 2) for start in range(0, len(values), size)]
-        for name, values in samples.items()
-    }
+    results = measure_latencies(sides, unique("bench"), broker, size * options.rounds)
+
+    summary = {}
+    for name, (values, connections) in results.items():
+        medians = [round(median(values[start : start + size]), 2) for start in range(0, len(values), size)]
+        summary[name] = {"median_ms": medians, "connections": connections}
+
+    return summary
 
 
 def _compare(label: str, ours: Sequence[float], theirs: Sequence[float], spec: str = ",.0f") -> Row:
@@ -158,14 +165,18 @@ def _peer_rows(summary: Summary) -> Iterator[Row]:
             network = f", {delay_ms} ms network" if delay_ms else ""
             yield _compare(f"{_BROKERS[broker]}{network}: tasks per second", rates[RELAY.name], rates[PEER.name])
 
-    for broker, latencies in summary.get("latencies", {}).items():
-        label = f"{_BROKERS[broker]}: one task, commit to consumer, median ms"
-        yield _compare(label, latencies[RELAY.name], latencies[PEER.name], ".1f")
+    for broker, label in _BROKERS.items():
+        if "connections" in summary:
+            cells = [_format_connections(summary["connections"][broker][side.name]) for side in (RELAY, PEER)]
+            yield f"{label}: connections to the database and the broker, with a backlog", *cells, "-"
 
-    if "connections" in summary:
-        for broker, label in _BROKERS.items():
-            ours, theirs = (_format_connections(summary["connections"][broker][side.name]) for side in (RELAY, PEER))
-            yield f"{label}: connections to the database and to the broker", ours, theirs, "-"
+        if "single_tasks" in summary:
+            ours, theirs = (summary["single_tasks"][broker][side.name] for side in (RELAY, PEER))
+            cells = [_format_connections([side["connections"]]) for side in (ours, theirs)]
+            yield f"{label}: connections to the database and the broker, with single tasks", *cells, "-"
+            yield _compare(
+                f"{label}: one task, commit to consumer, median ms", ours["median_ms"], theirs["median_ms"], ".1f"
+            )
 
 
 def _format_connections(rounds: Sequence[dict[str, int]]) -> str:

@@ -334,6 +334,15 @@ def test_no_task_of_a_group_is_confirmed_if_redis_runs_out_of_memory(redis: OwnR
 
 
 @needs_batches
+def test_no_task_of_a_group_is_confirmed_if_redis_is_killed(redis: OwnRedis) -> None:
+    with create_app(redis.url) as app:
+        first, *others = publish(app, create_tasks(app, 110), redis.kill)
+
+    assert first == Confirmed()
+    assert {outcome.scope for outcome in others} == {"broker"}
+
+
+@needs_batches
 def test_a_group_on_redis_keeps_the_key_prefix_and_the_priorities(redis: OwnRedis) -> None:
     with create_app(redis.url, broker_transport_options={"global_keyprefix": "shop:"}) as app:
         tasks = [create_task(app, number, priority=number % 2 * 9) for number in range(10)]
