@@ -17,7 +17,7 @@ from itertools import islice
 from typing import Final, TypeGuard
 
 from pillarbox.brokers.ordering import OUT_OF_TIME, MessageBatch, withheld_behind
-from pillarbox.brokers.publishing import Confirmed, Failure, Outcome, Rejected, Unavailable, Unknown
+from pillarbox.brokers.publishing import Confirmed, FailedOutcome, Outcome, Rejected, Unavailable, Unknown
 from pillarbox.events.message import Message
 
 _MAX_GROUP_TASKS: Final = 100
@@ -59,7 +59,7 @@ class TaskBatch(MessageBatch):
         super().__init__(messages, unordered)
         self._can_group = can_group
         self._working_routes: set[_Route] = set()  # These have accepted a task of this batch.
-        self._last_refusals: dict[_Route, Failure] = {}
+        self._last_refusals: dict[_Route, FailedOutcome] = {}
         self._refusals_in_a_row = Counter[_Route]()
 
         self._queues: dict[str, _Queue] = {}
@@ -86,7 +86,7 @@ class TaskBatch(MessageBatch):
         queue = self._queue_of(group)
         queue.has_accepted_previous = isinstance(outcomes[-1], Confirmed)
 
-        refusals: dict[_Route, Failure] = {}  # A group is one try, however many of its tasks are refused.
+        refusals: dict[_Route, FailedOutcome] = {}  # A group is one try, however many of its tasks are refused.
         for index, outcome in zip(group, outcomes, strict=True):
             self._set_outcome(queue, index, outcome)
             route = self._route_of(index)
@@ -174,7 +174,7 @@ class TaskBatch(MessageBatch):
             later = [other for other in queue.waiting if self.ordering_key(other) == key]
             self._skip(queue, later, withheld_behind(self.messages[index]))
 
-    def _count_refusal(self, queue: _Queue, route: _Route, refusal: Failure) -> None:
+    def _count_refusal(self, queue: _Queue, route: _Route, refusal: FailedOutcome) -> None:
         self._last_refusals[route] = refusal
         self._refusals_in_a_row[route] += 1
         count = self._refusals_in_a_row[route]
@@ -229,11 +229,11 @@ class TaskBatch(MessageBatch):
         return len(message.payload) + len(message.headers or "")  # The headers contain the task's options.
 
 
-def is_refusal(outcome: Outcome) -> TypeGuard[Failure]:
+def is_refusal(outcome: Outcome) -> TypeGuard[FailedOutcome]:
     """Return True if the task has failed in a way that may affect the other tasks of its route too."""
-    return isinstance(outcome, Failure) and outcome.scope in ("route", "destination")
+    return isinstance(outcome, FailedOutcome) and outcome.scope in ("route", "destination")
 
 
-def _not_tried(refusal: Failure) -> Rejected:
+def _not_tried(refusal: FailedOutcome) -> Rejected:
     """Return the outcome for the other tasks of a route. It is certain, so that they do not use an attempt."""
     return Rejected(refusal.reason, scope=refusal.scope, certain=True, cause=refusal.cause)
