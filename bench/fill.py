@@ -37,7 +37,7 @@ def fill(
 ) -> None:
     """Insert and commit events with row IDs 1 to ``events``, then update the planner's statistics.
 
-    Without current statistics, PostgreSQL sorts all pending rows for each claim, for the product and the raw loop.
+    Without current statistics, PostgreSQL sorts all pending rows for each read, for the product and the raw loop.
     """
     payload = payload_of(payload_bytes)
     for start in range(0, events, ROWS_PER_STATEMENT):

@@ -28,13 +28,13 @@ RELAY_ID: Final = "bench"
 
 
 def run(job: Job, watch: Stopwatch) -> None:
-    """Drain the outbox. Raise RuntimeError if a claimed event was not published."""
+    """Drain the outbox. Raise RuntimeError if a submitted event was not published."""
     settings = RelaySettings(batch=job.batch)
     publisher = watched(open_publisher(job.broker, settings.broker_timeout), measure=partial(watch.measure, "publish"))
     relay = make_relay(job.database, publisher, settings, watch=watch)
     with tuned_memory_management():  # The same setting as in `pillarbox relay`.
         relay.run(until_empty=True)
-    if relay.stats.sent != relay.stats.claimed and not relay.stats.held:  # A held event is claimed again.
+    if relay.stats.sent != relay.stats.submitted and not relay.stats.held:  # A held event is submitted again.
         raise RuntimeError(f"not every event was sent: {relay.stats.as_dict()}")
 
 

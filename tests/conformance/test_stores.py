@@ -82,7 +82,7 @@ class InMemory:
         yield
 
     @contextmanager
-    def claiming(self, relay_id: str, numbers: Sequence[int]) -> Iterator[list[int]]:
+    def acquiring(self, relay_id: str, numbers: Sequence[int]) -> Iterator[list[int]]:
         raise DatabaseUnavailableError("not supported by the in-memory store")
         yield
 

@@ -65,7 +65,7 @@ def list_shipments(url: str) -> list[int]:
 def test_an_event_whose_message_the_replica_lacks_is_published_again(failover: Failover) -> None:
     shop = Shop(failover.url)
     with shop.pillarbox.running():
-        with stall_at("relay.after-claim") as before_append, stall_at("relay.after-confirm") as before_settlement:
+        with stall_at("relay.before-publish") as before_append, stall_at("relay.after-confirm") as before_settlement:
             shop.place_order(1)
             before_append.wait(30)
             failover.stop_replication()

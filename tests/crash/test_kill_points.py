@@ -18,7 +18,7 @@ ORDERS = 80
 POINTS = [  # role, fault point, and how many times the point is reached before the kill
     ("shop", "shop.before-commit", 20),
     ("shop", "shop.after-commit", 20),
-    ("relay", "relay.after-claim", 2),
+    ("relay", "relay.before-publish", 2),
     ("relay", "relay.after-confirm", 2),
     ("relay", "relay.after-settle", 2),
     ("stock", "consumer.after-handler", 20),

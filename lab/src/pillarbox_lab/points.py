@@ -1,9 +1,9 @@
 """The text that a report shows for each *fault point*, a named step at which the lab can inject a fault.
 
 The prefix of a point names the program that reaches it: `s1` is strategy S1, `c0` is consumer C0, and `sender` is a
-broker client in `clients`. A relay *claims* a batch when it reads the batch from the outbox in order to publish it, and
-*settles* the batch when it records the broker's responses. An *effect* is the row that a consumer writes for an event,
-and a *half message* is a RocketMQ message that stays hidden until it is committed.
+broker client in `clients`. A relay *settles* a batch when it records the broker's responses. An *effect* is the row
+that a consumer writes for an event, and a *half message* is a RocketMQ message that stays hidden until it is
+committed.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ _TEXTS_BY_ACTOR: Final[Mapping[Actor, Mapping[str, str]]] = {
         "outbox.after-commit": gettext("transaction with the event committed"),
     },
     Actor.RELAY: {
-        "relay.after-claim": gettext("claim committed; nothing sent yet"),
+        "relay.before-publish": gettext("batch read; nothing sent yet"),
         "connector.sending": gettext("connector is sending"),
         "connector.confirmed": gettext("broker confirmed; offset not stored yet"),
         "relay.stored": gettext("database broker stored the messages"),

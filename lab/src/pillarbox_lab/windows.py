@@ -46,7 +46,7 @@ WINDOWS: Final = (
     Window(
         "B3",
         gettext("lease lost while sending"),
-        gettext("A relay pauses after it claims events, and resumes after another relay has taken over its work."),
+        gettext("A relay pauses after it reads events, and resumes after another relay has taken over its work."),
     ),
     Window(
         "B4",

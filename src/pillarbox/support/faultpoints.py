@@ -15,7 +15,7 @@ Hook = Callable[[str], None]
 FAULT_POINTS: Final = (
     "outbox.before-commit",  # The events are written, and the caller's transaction is about to commit.
     "outbox.after-commit",  # The caller's transaction has committed.
-    "relay.after-claim",  # The batch is recorded as in flight, and is not published yet.
+    "relay.before-publish",  # The batch is recorded as in flight, and is not published yet.
     "relay.after-confirm",  # The broker has confirmed the batch, but the confirmation is not stored yet.
     "relay.after-settle",  # The batch's results are recorded in the database and committed.
     "prune.after-archive",  # The archive function has returned, and nothing is deleted yet.

@@ -40,7 +40,7 @@ APPLICATION = """
         outbox.add(session, Event({}, type="order.created"), to="orders")
     relay = relay_for("sqlite:///shop.db", "kafka://127.0.0.1:1")
     with relay.running():
-        while relay.stats.outages == 0 or relay.stats.claimed == 0:  # wait for a failed connect and a probe
+        while relay.stats.outages == 0 or relay.stats.submitted == 0:  # wait for a failed connect and a probe
             gevent.sleep(0.05)
     print(sorted(name for name, on_event_loop in calls if on_event_loop), bool(calls))
 """

@@ -705,7 +705,7 @@ def test_an_outbox_without_tasks_pauses_during_an_outage_and_starts_no_thread(
     """Django gives the relay the project's Celery application, even if no task goes through the outbox."""
     harness.add(20)
     with make_relay(harness, "amqp://127.0.0.1:1", create_app("shop", UNREACHABLE)).running() as relay:
-        wait_until(lambda: relay.stats.claimed >= 3 and "broker-unavailable" in findings(harness))
+        wait_until(lambda: relay.stats.submitted >= 3 and "broker-unavailable" in findings(harness))
         thread_names = {thread.name for thread in threading.enumerate()}
 
         assert relay.health().details["state"] == "broker-outage"

@@ -99,7 +99,7 @@ class SqlOutbox:
         return store
 
     def relay(self, relay_id: str = "a", *, lease: float = 60.0) -> ManualRelay:
-        """Return a registered relay that has claimed all free partitions."""
+        """Return a registered relay that has acquired all free partitions."""
         return ManualRelay(self.store(relay_id, lease=lease), lease).enter()
 
     # Events -----------------------------------------------------------------------------------------------------------
@@ -191,11 +191,11 @@ class SqlOutbox:
         )
 
     @contextmanager
-    def claiming(self, relay_id: str, numbers: Sequence[int]) -> Iterator[list[int]]:
+    def acquiring(self, relay_id: str, numbers: Sequence[int]) -> Iterator[list[int]]:
         with self.engine.begin() as connection:
-            claim = AcquireRequest.for_partitions(numbers, LeaseTerms(relay_id, 60.0))
-            claimed = acquire(connection, statements_for(connection), claim, set(), skip_locked=True)
-            yield [partition.lease.partition_no for partition in claimed]
+            request = AcquireRequest.for_partitions(numbers, LeaseTerms(relay_id, 60.0))
+            acquired = acquire(connection, statements_for(connection), request, set(), skip_locked=True)
+            yield [partition.lease.partition_no for partition in acquired]
 
     @contextmanager
     def broken_receipts(self) -> Iterator[None]:

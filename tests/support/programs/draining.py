@@ -17,7 +17,7 @@ def ready() -> None:
 
 
 def drain(url: str, name: str, skew: float) -> list[str]:
-    """Repeatedly claim, publish and release a few partitions until the outbox is empty. Return the event IDs.
+    """Repeatedly acquire, publish and release a few partitions until the outbox is empty. Return the event IDs.
 
     The clock of this process is off by ``skew`` seconds.
     """

@@ -47,7 +47,7 @@ class StoreCapabilities(NamedTuple):
     Attributes:
         can_fail_receipts: `StoreUnderTest.broken_receipts()` is implemented.
         sees_open_writers: A writer can keep a transaction open while the relay runs its own.
-        skips_locked: A claim skips partitions that another relay has locked, instead of waiting for them.
+        skips_locked: An acquisition skips partitions that another relay has locked, instead of waiting for them.
     """
 
     can_fail_receipts: bool = True
@@ -147,8 +147,8 @@ class StoreUnderTest(Protocol):
         """Change the mode of a hold, as an operator's command does."""
         ...
 
-    def claiming(self, relay_id: str, numbers: Sequence[int]) -> AbstractContextManager[Sequence[int]]:
-        """Claim partitions for a relay and yield their numbers. The claim stays uncommitted until the block ends."""
+    def acquiring(self, relay_id: str, numbers: Sequence[int]) -> AbstractContextManager[Sequence[int]]:
+        """Acquire partitions for a relay and yield their numbers. That stays uncommitted until the block ends."""
         ...
 
     def broken_receipts(self) -> AbstractContextManager[None]:

@@ -3,7 +3,6 @@
 A partition stores its owner's progress. All rows up to `low_watermark` have been processed, and rows up to
 `in_flight_max_id` may be in flight (0 means none are). If the owner crashes, the next owner receives
 `in_flight_max_id` as its `recovery_max_id`. `crashes` counts consecutive crashes, and `settle` saves the progress.
-To *claim* a partition means to acquire its lease.
 """
 
 from __future__ import annotations
@@ -67,10 +66,12 @@ class LeaseConformance:
         taken = [partition_no for relay in relays for partition_no in relay.owned]
         assert sorted(taken) == list(range(PARTITIONS))
 
-    def test_relay_skips_the_partitions_of_an_uncommitted_claim_without_waiting(self, harness: StoreHarness) -> None:
+    def test_relay_skips_the_partitions_of_an_uncommitted_acquisition_without_waiting(
+        self, harness: StoreHarness
+    ) -> None:
         require_capability(harness.under_test.capabilities.skips_locked, "skips_locked")
         second = harness.relay("b")
-        with harness.under_test.claiming("a", [0, 1, 2]) as taken:
+        with harness.under_test.acquiring("a", [0, 1, 2]) as taken:
             acquired = [partition.lease.partition_no for partition in second.acquire()]
         assert (list(taken), acquired) == ([0, 1, 2], list(range(3, PARTITIONS)))
         assert second.acquire() == []

@@ -37,7 +37,7 @@ _STRATEGY_TIMEOUT: Final = 900.0
 KillPlan = Mapping[str, Sequence[tuple[str, int]]]
 """When to kill the processes of each role: one ``(fault point, visit number)`` per process, in the order they start.
 
-A process *visits* a fault point each time it gets there. ``("relay.after-claim", 2)`` kills it on its second visit.
+A process *visits* a fault point each time it gets there. ``("relay.before-publish", 2)`` kills it on its second visit.
 """
 
 
@@ -133,7 +133,7 @@ def _plan_kills(strategy: Strategy, options: DemoOptions) -> KillPlan:
     if strategy == "outbox":
         return {
             "shop": kills_at("shop.before-commit", "shop.after-commit"),
-            "relay": kills_at("relay.after-confirm", "relay.after-claim", orders_per_visit=50),
+            "relay": kills_at("relay.after-confirm", "relay.before-publish", orders_per_visit=50),
             "stock": kills_at("consumer.after-commit"),
         }
 

@@ -1,7 +1,7 @@
-"""Injects faults into relays. Each fault affects a batch of events that the relay has claimed.
+"""Injects faults into relays. Each fault affects a batch of events that the relay has read in order to publish it.
 
-A *wave* is the group of events in that batch. The relay has *claimed* them once it has read them in order to publish
-them, and has *settled* them once it has recorded the broker's responses in the outbox.
+A *wave* is the group of events in that batch. The relay has *settled* them once it has recorded the broker's
+responses in the outbox.
 
 A *cell* is one test, and *alarms* are its sample events. A *point* is a named step at which the relay can be paused.
 """
@@ -70,7 +70,7 @@ def _freeze_relay(cell: RunningCell, relay: Process, reached: Reached) -> None:
     relay.thaw()
     cell.timeline.record_process_fault(relay, gettext("SIGCONT"))
     relay.resume(reached)
-    # The first relay publishes the batch that it claimed, and then cannot settle it because its lease has expired.
+    # The first relay publishes the batch that it has read, and then cannot settle it because its lease has expired.
     confirmed_batches = relay.count("relay.after-confirm")
     _run_relay_until(
         cell,
@@ -87,30 +87,30 @@ def _drop_responses(cell: RunningCell, strategy: str) -> None:
     """Drop the broker's acknowledgments of the cell's events.
 
     An extra warm-up event is published first, to open the relay's connection. The cell's events are added while the
-    relay is paused after claiming the warm-up event, so that its next batch contains all of them.
+    relay is paused after reading the warm-up event, so that its next batch contains all of them.
     """
     with cell.link_to("broker") as (link, url):
         warm_up = schedule_alarms(cell.seed, cell.key, len(cell.alarms) + 1)[-1]
         cell.helper_events.add(EventId(warm_up.alarm.event_id))
         send_alarms(cell, strategy, (warm_up,))
-        relay = cell.start_relay(pause_at={"relay.after-claim"}, broker_url=url)
-        first_claim = relay.wait_for("relay.after-claim")
+        relay = cell.start_relay(pause_at={"relay.before-publish"}, broker_url=url)
+        first_batch = relay.wait_for("relay.before-publish")
         send_alarms(cell, strategy, cell.alarms)
-        relay.resume(first_claim)
-        reached = relay.wait_for("relay.after-claim")
-        # The relay can claim this batch before the warm-up event is acknowledged. That acknowledgment must not be
+        relay.resume(first_batch)
+        reached = relay.wait_for("relay.before-publish")
+        # The relay can read this batch before the warm-up event is acknowledged. That acknowledgment must not be
         # dropped, so wait until it has arrived.
         cell.wait_or_fail(lambda: bool(cell.broker.records()), "the warm-up event")
         time.sleep(_MAX_ACK_LATENCY_SECONDS)
         dropped_bytes_before = link.lost
         link.drop_responses()
         cell.timeline.record_fault(Actor.BROKER, gettext("start dropping the responses of the broker"))
-        claimed_batches = relay.count("relay.after-claim")
+        read_batches = relay.count("relay.before-publish")
         relay.resume(reached)
         if not cell.wait_until(lambda: link.lost > dropped_bytes_before, RESPONSE_TIMEOUT):
             raise LabError(f"{cell.key}: the broker sent no response that could be dropped.")
 
-        _run_relay_until(cell, relay, lambda: relay.count("relay.after-confirm") >= claimed_batches)
+        _run_relay_until(cell, relay, lambda: relay.count("relay.after-confirm") >= read_batches)
         # The dropped bytes could belong to a background request, so ask the broker which events have arrived.
         cell.wait_or_fail(
             lambda: cell.read_published_ids() > cell.helper_events, "a record whose acknowledgment is dropped"

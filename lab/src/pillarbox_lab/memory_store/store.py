@@ -102,7 +102,7 @@ class MemoryStore:
         """Acquire each of these partitions that is free."""
         now = self.outbox.clock.now()
 
-        def claim_free() -> list[Partition]:
+        def acquire_free() -> list[Partition]:
             rows = self._tables.partitions
             free = [
                 (partition_no, rows[partition_no])
@@ -117,9 +117,9 @@ class MemoryStore:
                 if row.crashes >= ISOLATION_THRESHOLD and row.owner and row.owner not in owners_with_events_in_flight:
                     row.crashes = row.recovery_max_id = 0
 
-            return [self._claim_partition(partition_no, row) for partition_no, row in free]
+            return [self._acquire_partition(partition_no, row) for partition_no, row in free]
 
-        return self._run_transaction("acquire", claim_free)
+        return self._run_transaction("acquire", acquire_free)
 
     def release(self, progress: Sequence[Progress]) -> None:
         """Save the progress of these partitions and release them."""
@@ -252,7 +252,7 @@ class MemoryStore:
                 partition_no, row.owner, free, 0.0 if free else (row.leased_until - now).total_seconds()
             )
 
-    def _claim_partition(self, partition_no: int, row: PartitionRow) -> Partition:
+    def _acquire_partition(self, partition_no: int, row: PartitionRow) -> Partition:
         last_row_id = max(self._tables.events, default=0)
         if row.owner and row.in_flight_max_id:  # the owner crashed or lost its lease with events in flight
             row.crashes += 1

@@ -123,7 +123,7 @@ NetworkFaultKind = Literal["cut", "freeze", "drop_responses", "drop_packets", "h
 """The names of the ``FaultProxy`` methods that inject the faults."""
 
 POINTS: Final[dict[RoleName, tuple[str, ...]]] = {
-    "relay": ("relay.after-claim", "relay.after-confirm", "relay.after-settle"),
+    "relay": ("relay.before-publish", "relay.after-confirm", "relay.after-settle"),
     "consumer": (
         *("consumer.received", "consumer.after-handler", "consumer.after-commit", "consumer.after-ack"),
         *("consumer.before-park-commit", "consumer.after-park", "consumer.after-claim"),

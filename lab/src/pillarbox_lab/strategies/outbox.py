@@ -31,7 +31,7 @@ def _add_to_outbox(app: Application, alarm: Alarm) -> None:
 
 
 _SENT_AGAIN: Final = gettext("The relay gets no response and publishes the event again. The inbox skips the duplicate.")
-_RESPONSES_LOST: Final = LoseResponse("relay.after-claim", "broker")
+_RESPONSES_LOST: Final = LoseResponse("relay.before-publish", "broker")
 
 OUTBOX_POLLING: Final = Strategy(
     id="S5",
@@ -70,7 +70,7 @@ OUTBOX_POLLING: Final = Strategy(
             ),
         ),
         "B3": planned(
-            Freeze("relay.after-claim"),
+            Freeze("relay.before-publish"),
             FaultResult.DUPLICATE,
             why=gettext(
                 "The first relay is unaware that its lease expired, so both publish. Only the second can settle."

@@ -164,7 +164,7 @@ class MemorySource:
         until = time.monotonic() + timeout
         with self._broker.changed:
             while True:
-                messages = [] if self._broker.unavailable else self._claim_messages(limit)
+                messages = [] if self._broker.unavailable else self._take_messages(limit)
                 remaining = until - time.monotonic()
                 if messages or remaining <= 0:
                     return messages
@@ -196,7 +196,7 @@ class MemorySource:
 
             self._broker.changed.notify_all()
 
-    def _claim_messages(self, limit: int) -> list[IncomingMessage]:
+    def _take_messages(self, limit: int) -> list[IncomingMessage]:
         messages: list[IncomingMessage] = []
         for name in self._sources:
             group = self._broker._group(self._consumer, name)

@@ -141,7 +141,7 @@ class RelayStats:
     """Counts what a relay has done since it started. The counters are safe to read from any thread.
 
     Attributes:
-        claimed: Deliveries passed to the publisher.
+        submitted: Deliveries passed to the publisher.
         sent: Deliveries that the broker confirmed and the relay recorded as sent.
         retried: Deliveries scheduled for a retry.
         dead: Deliveries that became dead letters.
@@ -173,7 +173,7 @@ class RelayStats:
         print(relay.stats.sent)
     """
 
-    claimed: int = 0
+    submitted: int = 0
     sent: int = 0
     retried: int = 0
     dead: int = 0

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from prometheus_client.registry import Collector
 
 RELAY_COUNTERS: Final[Mapping[str, tuple[str, str]]] = {
-    "claimed": ("claimed", "Deliveries passed to the publisher"),
+    "submitted": ("submitted", "Deliveries passed to the publisher"),
     "sent": ("sent", "Deliveries that the broker confirmed and the relay recorded"),
     "retried": ("retried", "Failed attempts that will be retried"),
     "held": ("held", "Deliveries held behind an earlier event with the same key"),

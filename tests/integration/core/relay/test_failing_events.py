@@ -122,7 +122,7 @@ def check_other_keys_are_published(
     with running_relay(
         harness.url, publisher, lease=60, applications=applications, due_interval=1, retry=retry
     ) as relay:
-        wait_until(lambda: relay.stats.claimed, 60)
+        wait_until(lambda: relay.stats.submitted, 60)
         add(good, range(-5, 0))
         wait_until(lambda: relay.stats.sent == 5, 300, lambda: f"{relay.stats}")
     assert harness.scalar("SELECT MIN(id) FROM pillarbox_receipt") > count

@@ -69,9 +69,9 @@ def test_only_the_event_that_raises_is_not_published(kafka_url: str, make_topic:
         add("a", b"1")
         wait_until(lambda: relay.stats.sent == 1, 60)  # From now on, the publisher produces two batches at a time.
         publisher.may_finish.clear()
-        claimed = relay.stats.claimed
+        submitted = relay.stats.submitted
         add("a", b"2", b"3")
-        wait_until(lambda: relay.stats.claimed > claimed)
+        wait_until(lambda: relay.stats.submitted > submitted)
         add("b", b"4", b"5", b"bad", b"held")
         assert publisher.may_finish.wait(60), "the second batch did not start"
         wait_until(add_event_and_check, 60)

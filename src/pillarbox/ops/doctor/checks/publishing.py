@@ -112,14 +112,14 @@ def _check_parked_indexes(outbox: CheckedDatabase) -> Iterator[Evidence]:
 
 
 @check(
-    title=gettext("Relays claim partitions in a way that the server supports"),
+    title=gettext("Relays acquire partitions in a way that the server supports"),
     why=gettext("MySQL before 8.0 and MariaDB before 10.6 do not support SKIP LOCKED."),
 )
-def partition_claims(context: CheckContext) -> Iterator[Evidence]:
+def partition_leases(context: CheckContext) -> Iterator[Evidence]:
     """Report which SQL the relays use to acquire a partition's lease on this server version."""
     capabilities = context.outbox.capabilities
     method = "FOR UPDATE SKIP LOCKED" if capabilities.skip_locked else "a conditional UPDATE"
-    yield built_in(f"on {capabilities}, relays claim partitions with {method}")
+    yield built_in(f"on {capabilities}, relays acquire partitions with {method}")
 
 
 @check(

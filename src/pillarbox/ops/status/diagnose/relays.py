@@ -190,7 +190,7 @@ def check_missing_relays(facts: Facts) -> Iterator[Finding]:
         if not partition.owner and facts.age(partition.leased_until) > UNRESPONSIVE_SECONDS
     ]
     if unowned and all(facts.age(relay.started_at) > UNRESPONSIVE_SECONDS for relay in active):
-        evidence.append(f"partitions {format_ranges(unowned)} are free, but no relay claims them")
+        evidence.append(f"partitions {format_ranges(unowned)} are free, but no relay acquires them")
 
     if evidence:
         title = gettext("A relay has stalled, and its partitions are waiting")
@@ -225,7 +225,7 @@ def check_other_schemas(facts: Facts) -> Iterator[Finding]:
 
 def check_crash_loop(facts: Facts) -> Iterator[Finding]:
     """Report partitions whose relays crash repeatedly, and the rows among which an event causes the crashes."""
-    # A crash is only recorded when the next relay claims the partition. So count one more crash if a partition has
+    # A crash is only recorded when the next relay acquires the partition. So count one more crash if a partition has
     # events in flight and its owner is gone ("") or unresponsive.
     unresponsive = (relay.relay_id for relay in facts.relays if is_unresponsive(relay, facts))
     crashed_owners = set() if facts.locks else {"", *unresponsive}
