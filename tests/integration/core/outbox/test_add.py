@@ -82,6 +82,7 @@ def test_after_a_commit_both_rows_exist_and_after_a_rollback_neither(
 
 
 @pytest.mark.parametrize("open_caller", CALLERS)
+@pytest.mark.filterwarnings("ignore:.*(PB-032|never awaited)")
 def test_add_begins_a_new_transaction_after_each_commit(engine: Engine, outbox: Outbox, open_caller: Caller) -> None:
     first, second = unique_order_name(), unique_order_name()
     with open_caller(engine) as caller:

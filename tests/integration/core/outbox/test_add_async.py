@@ -142,6 +142,7 @@ def test_concurrent_adds_on_one_session_do_not_mix_up_their_rows(async_engine: A
     assert [count_events(reader, name) for name in names] == [1] * 5
 
 
+@pytest.mark.filterwarnings("ignore:.*(PB-032|never awaited)")
 def test_an_unawaited_add_outside_a_transaction_does_not_affect_the_next_user_of_the_connection(shops: Any) -> None:
     engine = create_async_engine(with_driver(shops.url("sqlite"), "sqlite+aiosqlite"), pool_size=1, max_overflow=0)
     outbox = AsyncOutbox(engine)
@@ -156,6 +157,7 @@ def test_an_unawaited_add_outside_a_transaction_does_not_affect_the_next_user_of
 
 
 @pytest.mark.parametrize("open_caller", CALLERS)
+@pytest.mark.filterwarnings("ignore:.*(PB-032|never awaited)")
 def test_an_unawaited_add_fails_the_commit_and_nothing_is_committed(
     async_engine: AsyncEngine, reader: Engine, open_caller: Caller
 ) -> None:
@@ -176,6 +178,7 @@ def test_an_unawaited_add_fails_the_commit_and_nothing_is_committed(
     assert (count_orders(reader, name), count_events(reader, name), count_events(reader, later)) == (0, 0, 1)
 
 
+@pytest.mark.filterwarnings("ignore:.*(PB-032|never awaited)")
 def test_an_unawaited_add_fails_the_commit_of_an_otherwise_unused_session(
     async_engine: AsyncEngine,
 ) -> None:
@@ -196,6 +199,7 @@ def test_an_add_that_was_awaited_and_failed_is_not_pending(async_engine: AsyncEn
     run(async_engine, scenario)
 
 
+@pytest.mark.filterwarnings("ignore:.*(PB-032|never awaited)")
 def test_a_rollback_clears_an_unawaited_add(async_engine: AsyncEngine, reader: Engine) -> None:
     outbox = AsyncOutbox(async_engine)
     name = unique_order_name()
@@ -253,6 +257,7 @@ def test_a_closed_async_connection_is_refused(async_engine: AsyncEngine) -> None
     run(async_engine, scenario)
 
 
+@pytest.mark.filterwarnings("ignore:.*(PB-032|never awaited)")
 def test_the_async_inbox_records_an_event_once(async_engine: AsyncEngine) -> None:
     inbox, name = AsyncInbox("stock"), unique_order_name()
     results: list[bool] = []

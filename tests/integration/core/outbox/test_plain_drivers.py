@@ -376,6 +376,7 @@ def test_a_pool_is_refused(client: Client) -> None:
 
 
 @only(ASYNCPG[0])
+@pytest.mark.filterwarnings("ignore:.*(PB-032|never awaited)")
 def test_a_call_that_is_not_awaited_warns_and_cannot_be_a_condition(client: Client) -> None:
     call = client.inbox.once(client.connection, "e")
     with pytest.raises(errors.NotAwaitedError):
