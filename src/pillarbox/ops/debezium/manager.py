@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 from sqlalchemy import Connection, Engine
 
@@ -46,6 +46,8 @@ from pillarbox.ops.debezium.postgres import Postgres
 from pillarbox.ops.debezium.receipts import RecordReader
 from pillarbox.ops.debezium.settings import ConnectorOptions, connector_name, connector_settings, required_settings
 from pillarbox.support.text.logs import get_logger
+
+T = TypeVar("T")
 
 _log = get_logger("pillarbox.debezium")
 
@@ -94,7 +96,7 @@ def switch_to_relays(engine: Engine, name: str | None = None) -> None:
     """Drop the replication slot of a connector that no longer runs, and let the relays publish."""
     transactions = Transactions(engine)
     table, name = transactions.read(partial(identify_connector, name=name))
-    _in_autocommit(engine).read(partial(table.kind.drop_slot, name=name))
+    _run_in_autocommit(engine, partial(table.kind.drop_slot, name=name))
     transactions.write(use_relays)
 
 
@@ -112,7 +114,6 @@ class ConnectorManager:
     def __init__(self, engine: Engine, connect: ConnectClient, name: str | None = None) -> None:
         self._engine = engine
         self._transactions = Transactions(engine)
-        self._run_in_autocommit = _in_autocommit(engine).read
         self.table, self.name = self._transactions.read(partial(identify_connector, name=name))
         self.connector = Connector(connect, self.name)
 
@@ -144,7 +145,7 @@ class ConnectorManager:
         if self._transactions.read(read_connector) is None:
             self._transactions.read(check_relays_can_stop)
 
-        self._run_in_autocommit(self.table.kind.check_server)
+        _run_in_autocommit(self._engine, self.table.kind.check_server)
         status = self.status()
         # If an earlier call was killed, the outbox may be switched to a connector that never finished its snapshot.
         is_switch = not status.is_publisher or parse_offset(status.offset) is None
@@ -185,7 +186,7 @@ class ConnectorManager:
         try:
             self.connector.stop()
             self.connector.reset_offset()  # Even a new connector inherits the offset of an earlier one with its name.
-            self._run_in_autocommit(partial(self.table.kind.drop_slot, name=self.name))
+            _run_in_autocommit(self._engine, partial(self.table.kind.drop_slot, name=self.name))
             if is_switch:
                 self._stop_relays()
 
@@ -203,9 +204,9 @@ class ConnectorManager:
         """Make the relays idle. Return when no transaction can commit an event that Debezium would publish wrongly."""
         _log.info("waiting for open transactions")
         wait = partial(self.table.kind.wait_for_open_transactions, timeout=SWITCH_TIMEOUT)
-        self._run_in_autocommit(wait)  # The relays still publish while a long transaction delays the switch.
+        _run_in_autocommit(self._engine, wait)  # The relays still publish while a long transaction delays the switch.
         self._change_mode(partial(use_connector, name=self.name))
-        self._run_in_autocommit(wait)
+        _run_in_autocommit(self._engine, wait)
         self._transactions.read(check_relays_can_stop)
 
     def _wait_for_snapshot(self, timeout: float) -> None:
@@ -256,7 +257,7 @@ class ConnectorManager:
                 self._change_mode(use_relays)
                 _log.warning("relays publish the outbox; start them if they are not running")
 
-            self._run_in_autocommit(partial(self.table.kind.drop_slot, name=self.name))
+            _run_in_autocommit(self._engine, partial(self.table.kind.drop_slot, name=self.name))
         except PillarboxError as error:
             _log.error(
                 "the registration was not completely undone, so run `pillarbox debezium remove --name %s`: %s",
@@ -315,7 +316,7 @@ class ConnectorManager:
                 counts_as_standby=self.table.kind.counts_as_standby(connection),
             )
 
-        return self._run_in_autocommit(read_status)
+        return _run_in_autocommit(self._engine, read_status)
 
     def check(self, status: ConnectorStatus, reader: RecordReader) -> list[Problem]:
         """Return the problems, fatal ones first. If none is fatal, also look for the newest events in Kafka."""
@@ -396,7 +397,7 @@ class ConnectorManager:
             time.sleep(1.0)
 
     def _read_end_offset(self) -> int:
-        return self._run_in_autocommit(self.table.kind.read_end_offset)
+        return _run_in_autocommit(self._engine, self.table.kind.read_end_offset)
 
     def _read_offset_or_fail(self) -> Offset | None:
         """Return the connector's offset, or raise ConnectorFailedError if the connector has a fatal problem."""
@@ -415,8 +416,19 @@ class ConnectorManager:
         return ""
 
 
-def _in_autocommit(engine: Engine) -> Transactions:
-    return Transactions(engine.execution_options(isolation_level="AUTOCOMMIT"))
+def _run_in_autocommit(engine: Engine, work: Callable[[Connection], T]) -> T:
+    def attempt() -> T:
+        with engine.connect() as connection:
+            try:
+                connection.execution_options(isolation_level="AUTOCOMMIT")
+            except engine.dialect.loaded_dbapi.Error:
+                connection.invalidate()  # Otherwise the pool tries to reset a lost connection, and logs a traceback.
+                raise
+
+            with connection.begin():
+                return work(connection)
+
+    return Transactions(engine).run_with_retries(attempt)
 
 
 def _needs_relay(connection: Connection) -> bool:

@@ -59,7 +59,6 @@ _UNSAFE_WITHOUT_LOCK: Final = (
 class Mysql(DatabaseKind):
     connector_class = "io.debezium.connector.mysql.MySqlConnector"
     location_query = "SELECT DATABASE(), DATABASE()"
-    time_zone_setting = "database.connectionTimeZone"
 
     def source_settings(self, name: str, table: CapturedTable, url: URL, bootstrap: str) -> dict[str, str]:
         return {
@@ -76,8 +75,8 @@ class Mysql(DatabaseKind):
             # Debezium parses the statements for all tables of the server, and does not know all of their syntax.
             # If it skips one for the event table, `confirm` notices the effects (see ``contents.py``).
             "schema.history.internal.skip.unparseable.ddl": "true",
-            # The driver rejects some names of the host's time zone, such as CEST. No column depends on the zone.
-            self.time_zone_setting: "UTC",
+            # MySQL's driver rejects some names of the host's time zone, such as CEST. No column depends on the zone.
+            "database.connectionTimeZone": "UTC",
         }
 
     def locking_settings(self, overrides: Mapping[str, str]) -> dict[str, str]:
@@ -200,7 +199,6 @@ class Mysql(DatabaseKind):
 
 class Mariadb(Mysql):
     connector_class = "io.debezium.connector.mariadb.MariaDbConnector"
-    time_zone_setting = "database.timezone"
 
     def _can_continue_after(self, connection: Connection, gtids: str, oldest_file: str) -> bool:
         [(start, end)] = fetch(connection, "SELECT BINLOG_GTID_POS(%s, 4), @@GLOBAL.gtid_binlog_pos", (oldest_file,))

@@ -106,7 +106,7 @@ _SAFE_SETTINGS: Final = frozenset(
         *("database.include.list", "table.include.list", "message.prefix.exclude.list", "include.schema.changes"),
         *("plugin.name", "publication.autocreate.mode", "publish.via.partition.root", "heartbeat.action.query"),
         *("driver.sessionVariables", "executor.shutdown.timeout.ms", "schema.history.internal.kafka.topic"),
-        *("database.connectionTimeZone", "database.timezone", "schema.history.internal.skip.unparseable.ddl"),
+        *("database.connectionTimeZone", "schema.history.internal.skip.unparseable.ddl"),
     }
 )
 _SAFE_PREFIXES: Final = ("snapshot.select.statement.overrides", "schema.history.internal.store.only.")

@@ -20,6 +20,7 @@ from services.waiting import wait_until
 from tests.support.cli.processes import Inline
 from tests.support.ops.doctor import DoctorHarness
 from tests.support.relay.outbox_harness import OutboxHarness, open_outbox_harness
+from tests.support.servers.failover import run_sql
 from tests.support.servers.own_pgbouncer import own_pgbouncer
 
 pytestmark = pytest.mark.services
@@ -171,6 +172,22 @@ def test_another_servers_offset_is_lost_only_if_its_gtids_are_unknown_or_later_o
         wait_until(purge_log, interval=0.3)
         assert is_lost(gtids=before_the_event)
         assert not is_lost(gtids=after_the_event)
+
+
+def test_a_connection_that_the_server_has_closed_is_replaced_without_a_traceback(
+    mysql_url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(Connector, "settings", lambda _: None)  # no connector exists, so Connect is not needed
+    with open_outbox_harness(mysql_url) as harness:
+        harness.engine.dispose()
+        manager = ConnectorManager(harness.engine, ConnectClient("http://127.0.0.1:9"))
+        with harness.engine.connect() as connection:
+            session = connection.exec_driver_sql("SELECT CONNECTION_ID()").scalar_one()
+        run_sql(mysql_url, f"KILL {session}")
+
+        assert manager.status().misconfiguration == ""
+
+    assert "Traceback" not in caplog.text
 
 
 def assert_overrides_are_refused(inline: Inline, url: str, *overrides: str, reason: str) -> None:
