@@ -46,16 +46,14 @@ _FIXES_BY_ERROR_TEXT: Final = {
     # Debezium has skipped a statement that changed the event table.
     "internal schema size": _SNAPSHOT_FIX,
     "whose schema isn't known": _SNAPSHOT_FIX,
-    'because "table" is null': (
-        "Debezium could not parse the definition of the event table, which the worker's log shows. Undo your changes to"
-        f" that table. {_REGISTER_FIX}"
-    ),
-    "ColumnType.byCode": (
-        "A table on this server has a column whose type Debezium cannot read, such as a COMPRESSED one on MariaDB."
-        f" Change that column, or use a relay. {_SNAPSHOT_FIX}"
-    ),
     "same server_uuid/server_id": "Another replica has the same ID. Register with --set database.server.id=NUMBER.",
     "RecordTooLargeException": f"A large event blocks all others. Raise its topic's max.message.bytes. {_REGISTER_FIX}",
+    # Java omits this exception's message once it has occurred a few times.
+    "NullPointerException": (
+        "Read the worker's log. On MySQL and MariaDB, Debezium fails like this at a column that it cannot read: one in"
+        " a changed definition of the event table, or a COMPRESSED one in any table. In that case, change the column"
+        " and run `pillarbox debezium register --snapshot`, or use a relay."
+    ),
 }
 
 _MAX_QUOTED_LENGTH: Final = 80  # how many characters of a value an error message shows

@@ -180,7 +180,7 @@ class ConnectorManager:
 
         if timeout is not None:
             _log.info("waiting up to %g s for it to catch up; %s", timeout, _PROGRESS_INTERVAL)
-            self._wait_for_offset(self._read_end_offset(), timeout)
+            self._catch_up(timeout)
 
     def _start_with_snapshot(self, *, is_switch: bool, timeout: float | None) -> None:
         try:
@@ -330,7 +330,7 @@ class ConnectorManager:
     def confirm(self, reader: RecordReader, timeout: float) -> int:
         """Wait for the connector to read all events committed so far. Write a receipt for each event found in Kafka.
 
-        A task that has failed is restarted first, but only once in each call.
+        If the connector's task has failed, or fails during the wait, it is restarted once.
 
         Returns:
             The number of new receipts.
@@ -339,16 +339,16 @@ class ConnectorManager:
             ConnectorFailedError: The connector has a fatal problem, or has not caught up within ``timeout`` seconds.
             EventsSkippedError: Some events are not in Kafka. Receipts were written for the others (PB-135).
         """
-        self._restart_failed_task()
-        self._read_offset_or_fail()  # Fail early if the connector has a fatal problem.
         highest_id = self._transactions.read(read_highest_id)
-        written = self._catch_up_and_write_receipts(reader, timeout)
+        self._catch_up_or_restart(timeout)
+        written = receipts.write_receipts(self._transactions, reader)
 
         # An event that is still unconfirmed may have committed after the wait began. It is committed now, so after a
         # second wait, it is either in Kafka or was skipped.
         missing = receipts.list_unconfirmed(self._transactions, highest_id)
         if missing:
-            written += self._catch_up_and_write_receipts(reader, timeout)
+            self._catch_up(timeout)
+            written += receipts.write_receipts(self._transactions, reader)
 
         skipped = self._transactions.write(partial(receipts.record_skipped, row_ids=missing))
         if skipped:
@@ -362,16 +362,23 @@ class ConnectorManager:
         self._delete_connector()
         switch_to_relays(self._engine, self.name)
 
-    def _restart_failed_task(self) -> None:
-        """Restart a task that has failed. Debezium 3.6 retries no error of MySQL, not even after a server restart."""
-        status = self.status()
-        if status.state is not None and checks.should_restart(status):
+    def _catch_up_or_restart(self, timeout: float) -> None:
+        """Wait for the connector, and restart it once if it fails. Debezium 3.6 retries no error of MySQL."""
+        try:
+            self._catch_up(timeout)
+        except ConnectorFailedError:
+            status = self.status()
+            if status.state is None or not checks.should_restart(status):
+                raise
+
             _log.warning("restarting the connector %s, because it has failed: %s", self.name, status.state.failure)
             self.connector.restart_after(status.state)
+            self._catch_up(timeout)
 
-    def _catch_up_and_write_receipts(self, reader: RecordReader, timeout: float) -> int:
+    def _catch_up(self, timeout: float) -> None:
+        """Wait until the connector has read all commits so far."""
+        self._read_offset_or_fail()  # The log's end cannot be read from a misconfigured server.
         self._wait_for_offset(self._read_end_offset(), timeout)
-        return receipts.write_receipts(self._transactions, reader)
 
     def _wait_for_offset(self, target: int, timeout: float) -> None:
         """Wait until the connector's stored offset reaches ``target``. Kafka has then acknowledged all earlier records.

@@ -4,8 +4,10 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 
 import pytest
+from sqlalchemy import Connection
 
 from pillarbox import Event, Outbox, relay_for
+from pillarbox.ops.debezium.mysql import Mysql
 from services.layout import Layout
 from services.mysql import MySQL, mariadb, mysql
 from services.own_mysql import OwnMySQL, own_mysql
@@ -59,9 +61,7 @@ def test_confirm_alone_resumes_publishing_after_a_restart_and_after_a_crash(
             harness.engine.dispose()
             added += harness.add(3)
 
-            # The task may fail only after the first run has begun.
-            if harness.run("debezium", "confirm", "--connect", harness.connect).code:
-                harness.debezium("confirm").assert_stderr(RESTARTING)
+            harness.debezium("confirm")
             assert (harness.sent(), harness.problems()) == (added, {})
             assert harness.sql("SELECT id FROM pillarbox_ready") == []
 
@@ -96,6 +96,31 @@ def test_confirm_restarts_a_failed_task_once_unless_an_operator_has_paused_or_st
         harness.connector.stop()
         assert RESTARTING not in harness.debezium("confirm", code=1).err
         assert harness.connector.state().connector == "STOPPED"
+
+
+@pytest.mark.parametrize("server", ["mysql"], indirect=True)
+def test_confirm_restarts_a_task_that_fails_while_it_waits(
+    harness_for: OpenHarness, server: OwnMySQL, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read_end_offset = Mysql.read_end_offset
+    later: list[str] = []
+
+    def fail_the_task_once(kind: Mysql, connection: Connection) -> int:
+        if not later:
+            server.stop()
+            wait_for_failure(harness)
+            server.start()
+            harness.engine.dispose()
+            later.extend(harness.add(3))
+
+        return read_end_offset(kind, connection)
+
+    with harness_for(server.url) as harness:
+        added = register_and_publish(harness)
+        monkeypatch.setattr(Mysql, "read_end_offset", fail_the_task_once)
+
+        assert harness.debezium("confirm").assert_stderr(RESTARTING).json == {"confirmed": 3}
+        assert harness.sent() == added + later
 
 
 @pytest.mark.parametrize("server", ["mysql", "mariadb"], indirect=True)
