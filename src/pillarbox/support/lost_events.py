@@ -15,7 +15,7 @@ from pillarbox.support.text.logs import get_logger
 _log = get_logger("pillarbox.outbox")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class LossObserver:
     """Receives the losses that one test causes, also if the garbage collector reveals them only after that test.
 
@@ -26,6 +26,20 @@ class LossObserver:
 
     on_loss: Callable[[PillarboxError], None]
     open_transactions: WeakSet[object] = field(default_factory=WeakSet)
+    _has_test_ended: bool = False
+    _callbacks: list[Callable[[], None]] = field(default_factory=list)
+
+    def call_after_test(self, callback: Callable[[], None]) -> None:
+        """Call ``callback`` after the test's function, while its fixtures still exist. Later, call it at once."""
+        self._callbacks.append(callback)
+        if self._has_test_ended:
+            self.end_test()
+
+    def end_test(self) -> None:
+        """Record that the test's function has ended."""
+        self._has_test_ended = True
+        while self._callbacks:
+            self._callbacks.pop(0)()
 
 
 current_observer: LossObserver | None = None

@@ -37,11 +37,20 @@ class LostEventsPlugin:
 
     @pytest.hookimpl(trylast=True)
     def pytest_runtest_call(self, item: pytest.Item) -> None:
+        self._end_test()
         self._report(item)
+
+    @pytest.hookimpl(tryfirst=True, specname="pytest_runtest_teardown")
+    def pytest_before_teardown(self) -> None:
+        self._end_test()  # pytest skips the hook above if the test has failed.
 
     @pytest.hookimpl(trylast=True)
     def pytest_runtest_teardown(self, item: pytest.Item) -> None:
         self._report(item)
+
+    def _end_test(self) -> None:
+        if lost_events.current_observer is not None:
+            lost_events.current_observer.end_test()
 
     def _report(self, item: pytest.Item) -> None:
         observer = lost_events.current_observer

@@ -54,6 +54,24 @@ def test_outer_transaction(pillarbox_outbox, session):
     commit_and_add(session, "outer.transaction")
 
 
+def test_request_in_an_outer_transaction(pillarbox_outbox, session):
+    with Session(session.get_bind()) as request_session:
+        commit_and_add(request_session, "request")
+
+
+def test_failed_request_in_an_outer_transaction(session):
+    with Session(session.get_bind()) as request_session:
+        commit_and_add(request_session, "failed.test")
+    assert False
+
+
+def test_application_that_rolls_back_its_own_connection(pillarbox_outbox):
+    with engine.connect() as connection, connection.begin() as transaction:
+        with Session(connection) as session:
+            commit_and_add(session, "correct")
+        transaction.rollback()
+
+
 def test_not_awaited(pillarbox_outbox):
     AsyncOutbox().add(AsyncSession(), Event({}, type="unused"), to="orders")
 
@@ -82,13 +100,21 @@ def output(tmp_path_factory: pytest.TempPathFactory) -> str:
 def test_only_the_tests_that_lose_an_event_and_use_the_fixture_fail(output: str) -> None:
     failed = set(re.findall(r"^(?:FAILED|ERROR) test_shop.py::(\w+)", output, re.MULTILINE))
 
-    assert failed == {"test_closed", "test_abandoned", "test_outer_transaction", "test_not_awaited"}, output
+    assert failed == {
+        "test_closed",
+        "test_abandoned",
+        "test_outer_transaction",
+        "test_request_in_an_outer_transaction",
+        "test_failed_request_in_an_outer_transaction",  # It has an assertion that fails.
+        "test_not_awaited",
+    }, output
 
 
 def test_each_loss_is_in_the_warnings_although_logging_is_disabled(output: str) -> None:
     lost_types = re.findall(r"PillarboxWarning: .*\[PB-032\].* sent: (\S+) ", output)
 
-    assert lost_types == ["without.fixture", "closed", "abandoned", "outer.transaction", "left.open"], output
+    expected = ["without.fixture", "closed", "abandoned", "outer.transaction", "request", "failed.test", "left.open"]
+    assert lost_types == expected, output
     assert "PillarboxWarning: [PB-026] add() was never awaited" in output
 
 

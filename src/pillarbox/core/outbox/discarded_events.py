@@ -9,6 +9,7 @@ before its first ``add``.
 
 from __future__ import annotations
 
+import os
 import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -25,7 +26,7 @@ from pillarbox.db.drivers.private_sqlalchemy import session_has_opened, watch_un
 from pillarbox.db.schema import inbox_event
 from pillarbox.errors import EventsDiscardedError
 from pillarbox.events.message import Message
-from pillarbox.support import lost_events, test_mode
+from pillarbox.support import lost_events
 
 _WORK_KEY: Final = "_pillarbox_work"  # An attribute of the session, because applications copy and clear Session.info.
 _CONNECTION_KEY: Final = "pillarbox.sessions"  # In Connection.info: weak references to the sessions' work.
@@ -33,7 +34,7 @@ _CONNECTION_KEY: Final = "pillarbox.sessions"  # In Connection.info: weak refere
 _MAX_LISTED_EVENTS: Final = 10
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class _AddedEvent:
     """An event in a session's transaction.
 
@@ -47,24 +48,24 @@ class _AddedEvent:
     state: TransactionState
     shared_connection: weakref.ref[Connection] | None
 
-    def find_outer_connection(self) -> Connection | None:
-        """Return the shared connection, if its open transaction still contains this event."""
+    def is_in_outer_transaction(self) -> bool:
+        """Return whether the open transaction of a shared connection still contains this event."""
         connection = self.shared_connection() if self.shared_connection else None
         if connection is None or find_transaction_state(connection) is not self.state:
-            return None
-        return connection if self.id in self.state.event_ids else None
+            return False
+        return self.id in self.state.event_ids
 
 
 @dataclass(eq=False)
 class _SessionWork:
-    """The events and other writes of one session's transaction. It has no reference to the session.
+    """The events and other writes of one session's transaction. Only that session keeps this object alive.
 
     Attributes:
         savepoints: The number of events at each open savepoint, starting with the oldest.
         has_written: A statement other than those of the outbox may have changed data.
         has_unflushed_changes: Returns whether the session has new, modified or deleted objects, or had when it closed.
         was_ended_explicitly: The application has called ``commit()`` or ``rollback()``. If that fails, it raises.
-        finalizer: Reports the events if the transaction is garbage collected, or is still open when the process exits.
+        process_id: The process that has added the events, or None if there are none yet.
     """
 
     events: list[_AddedEvent] = field(default_factory=list)
@@ -72,23 +73,52 @@ class _SessionWork:
     has_written: bool = False
     has_unflushed_changes: Callable[[], bool] = bool
     was_ended_explicitly: bool = False
-    finalizer: weakref.finalize[[], SessionTransaction] | None = None
+    process_id: int | None = None
     observer: lost_events.LossObserver | None = None
 
-    def discards_only_events(self) -> bool:
-        return not (self.was_ended_explicitly or self.has_written or self.has_unflushed_changes())
+    def __del__(self) -> None:
+        self.report_after_collection()
 
-    def report(self, events: Sequence[_AddedEvent], ending: str) -> None:
-        lost = [added for added in events if not added.state.commit_was_called]
-        if not lost:
+    def report_after_close(self) -> None:
+        """Report the events that ``close()`` has discarded."""
+        events = self._take_events_without_data()
+        kept = [added for added in events if added.is_in_outer_transaction()]
+        self._report([added for added in events if added not in kept], "was closed")
+
+        # The owner of an outer transaction may still commit these. But a transaction that outlasts a test belongs to
+        # a fixture, and the same code would lose them in production.
+        if kept and self.observer is not None:
+            self.observer.call_after_test(partial(self._report_if_still_uncommitted, kept))
+
+    def report_after_collection(self) -> None:
+        """Report the events of a session that was never closed. The owner of a shared connection may commit them."""
+        events = self._take_events_without_data()
+        self._report([added for added in events if added.shared_connection is None], "was abandoned")
+
+    def _take_events_without_data(self) -> list[_AddedEvent]:
+        """Forget all events, so that none is reported twice. Return them if the rule of this module applies."""
+        events = self.events
+        self.events = []
+
+        if not events or self.process_id != os.getpid():  # After a fork, the parent process can still commit.
+            return []
+        if self.was_ended_explicitly or self.has_written or self.has_unflushed_changes():
+            return []
+        return [added for added in events if not added.state.commit_was_called]
+
+    def _report_if_still_uncommitted(self, events: Sequence[_AddedEvent]) -> None:
+        self._report([added for added in events if added.is_in_outer_transaction()], "was closed")
+
+    def _report(self, events: Sequence[_AddedEvent], ending: str) -> None:
+        if not events:
             return
 
-        names = [f"{added.type} ({added.id})" for added in lost[:_MAX_LISTED_EVENTS]]
-        if len(lost) > len(names):
+        names = [f"{added.type} ({added.id})" for added in events[:_MAX_LISTED_EVENTS]]
+        if len(events) > len(names):
             names.append("…")
 
         error = EventsDiscardedError(
-            f"A session {ending} without a commit, so {len(lost)} event(s) or task(s) will never be sent: "
+            f"A session {ending} without a commit, so {len(events)} event(s) or task(s) will never be sent: "
             f"{', '.join(names)}."
         )
         lost_events.report_loss(error, self.observer)
@@ -100,21 +130,22 @@ def record_events(target: object, connection: Connection, messages: Sequence[Mes
     if not isinstance(session, Session):
         return
 
+    work = _find_work(session)
+    if work is None:  # The transaction began before this module was imported, so it may have written anything.
+        return
+
     transaction = session.get_transaction()
     state = find_transaction_state(connection)
     assert transaction is not None
     assert state is not None
 
-    work = _find_work(session)
-    if work is None:  # The transaction began before this module was imported, so it may have written anything.
-        return
-
     shared_connection = None if session_has_opened(transaction, connection) else weakref.ref(connection)
     work.events += [_AddedEvent(message.event_id, message.event_type, state, shared_connection) for message in messages]
     work.has_unflushed_changes = watch_unflushed_changes(session)
 
-    if work.finalizer is None:
-        work.finalizer = weakref.finalize(transaction, partial(_report_after_collection, work))
+    if work.process_id is None:
+        work.process_id = os.getpid()
+        weakref.finalize(work, _report_at_exit, weakref.ref(work))
         work.observer = lost_events.current_observer
         if work.observer is not None:
             work.observer.open_transactions.add(transaction)
@@ -124,39 +155,11 @@ def _find_work(session: Session) -> _SessionWork | None:
     return vars(session).get(_WORK_KEY)
 
 
-# Reporting
-
-
-def _report_after_close(work: _SessionWork) -> None:
-    if not work.discards_only_events():
-        return
-
-    discarded = []
-    kept_by_connection: dict[Connection, list[_AddedEvent]] = {}
-    for added in work.events:
-        outer_connection = added.find_outer_connection()
-        if outer_connection is None:
-            discarded.append(added)
-        else:
-            kept_by_connection.setdefault(outer_connection, []).append(added)
-
-    work.report(discarded, "was closed")
-
-    # An outer transaction keeps the events, and its owner may still commit them. A test's fixture never does, and the
-    # same code would lose the events in production.
-    if test_mode.is_enabled():
-        for connection, kept in kept_by_connection.items():
-            event.listen(connection, "rollback", partial(_report_after_outer_rollback, work, kept), once=True)
-
-
-def _report_after_outer_rollback(work: _SessionWork, events: Sequence[_AddedEvent], _connection: Connection) -> None:
-    work.report(events, "was closed")
-
-
-def _report_after_collection(work: _SessionWork) -> None:
-    if work.discards_only_events():
-        discarded = [added for added in work.events if added.shared_connection is None]
-        work.report(discarded, "was abandoned")
+def _report_at_exit(reference: weakref.ref[_SessionWork]) -> None:
+    """Report a session that is still open when the process exits. Python would collect it too late for logging."""
+    work = reference()
+    if work is not None:
+        work.report_after_collection()
 
 
 # The listeners
@@ -188,13 +191,19 @@ def _after_begin(session: Session, transaction: SessionTransaction, connection: 
 @event.listens_for(Engine, "do_execute")
 @event.listens_for(Engine, "do_executemany")
 @event.listens_for(Engine, "do_execute_no_params")
-def _before_statement(_cursor: Any, statement: str, *parameters_and_context: Any) -> None:
+def _before_statement(_cursor: Any, statement: object, *parameters_and_context: Any) -> None:
     context: ExecutionContext | None = parameters_and_context[-1]
     work = None if context is None else _find_newest_work(context.root_connection)
-    if work is None or work.has_written or looks_like_read(statement):
-        return
+    if work is not None and not work.has_written:
+        work.has_written = _may_write_data(statement)
 
-    work.has_written = writes_business_data(statement) or inbox_event.name in statement
+
+def _may_write_data(statement: object) -> bool:
+    if not isinstance(statement, str):  # Drivers also take bytes, and objects such as psycopg's `Composed`.
+        return True
+    if looks_like_read(statement) or statement.startswith("XA "):  # SQLAlchemy's two-phase transactions on MySQL
+        return False
+    return writes_business_data(statement) or inbox_event.name in statement
 
 
 def _find_newest_work(connection: Connection) -> _SessionWork | None:
@@ -215,7 +224,7 @@ def _find_newest_work(connection: Connection) -> _SessionWork | None:
 @event.listens_for(Session, "after_commit", insert=True)  # At "before_commit", a savepoint may still be open.
 def _on_commit(session: Session) -> None:
     work = _find_work(session)
-    if work is not None and not session.in_nested_transaction():
+    if work is not None and not _is_ending_savepoint(session, work):
         work.was_ended_explicitly = True
 
 
@@ -225,7 +234,7 @@ def _after_rollback(session: Session) -> None:
     if work is None:
         return
 
-    if session.in_nested_transaction():
+    if _is_ending_savepoint(session, work):
         del work.events[work.savepoints[-1] :]
     else:
         work.was_ended_explicitly = True
@@ -238,9 +247,18 @@ def _after_transaction_end(session: Session, transaction: SessionTransaction) ->
         return
 
     if transaction.nested:
-        work.savepoints.pop()
+        del work.savepoints[-1:]
     elif transaction.parent is None:
         del vars(session)[_WORK_KEY]
-        if work.finalizer is not None:
-            work.finalizer.detach()
-            _report_after_close(work)
+        if work.events:
+            work.report_after_close()
+
+
+def _is_ending_savepoint(session: Session, work: _SessionWork) -> bool:
+    """Return whether the current commit or rollback ends only a savepoint.
+
+    ``in_nested_transaction()`` cannot tell. Many test suites begin a new savepoint whenever one ends, even while the
+    whole transaction is ending. SQLAlchemy then reports that savepoint as open in all later transactions.
+    """
+    transaction = session.get_transaction()
+    return bool(work.savepoints) and transaction is not None and transaction.is_active

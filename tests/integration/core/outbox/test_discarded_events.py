@@ -263,17 +263,22 @@ def test_a_report_of_a_thousand_events_still_has_its_remedy(engine: Engine, capl
 
 
 @ON_SQLITE
-def test_a_script_that_exits_without_a_commit_reports_its_event(engine: Engine) -> None:
+def test_a_script_that_exits_without_a_commit_reports_its_event_once(engine: Engine) -> None:
     script = f"""if True:
+        import os, sys
         from sqlalchemy import create_engine, orm
         from pillarbox import Event, Outbox
 
         session = orm.Session(create_engine("{engine.url}"))
         Outbox().add(session, Event({{}}, type="order.created"), to="orders")
+
+        if os.fork() == 0:
+            sys.exit()  # The event belongs to the parent process.
+        os.wait()
     """
     result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=True)
 
-    assert "[PB-032] A session was abandoned without a commit" in result.stderr
+    assert result.stderr.count("[PB-032] A session was abandoned without a commit") == 1
 
 
 # Frameworks
@@ -358,13 +363,13 @@ def run_in_outer_transaction(program: Program, engine: Engine, mode: Any) -> obj
     return result
 
 
+# Without a savepoint, only the pytest plugin can tell a fixture's transaction from the application's.
 @ON_SQLITE
-@JOIN_MODES
 @pytest.mark.parametrize("program", [add_after_the_commit, add_after_another_sessions_commit])
 def test_a_lost_event_is_reported_inside_a_tests_outer_transaction(
-    engine: Engine, program: Program, mode: str, caplog: pytest.LogCaptureFixture
+    engine: Engine, program: Program, caplog: pytest.LogCaptureFixture
 ) -> None:
-    event_id = run_in_outer_transaction(program, engine, mode)
+    event_id = run_in_outer_transaction(program, engine, "create_savepoint")
 
     (error,) = list_errors(caplog)
     assert str(event_id) in error
@@ -419,6 +424,59 @@ def test_an_event_that_the_outer_transaction_commits_is_not_reported(
 
     assert count_events(engine, name) == 1
     assert list_errors(caplog) == []
+
+
+@ON_SQLITE
+def test_a_session_that_always_restarts_its_savepoint_can_commit_and_roll_back(
+    engine: Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    with engine.connect() as connection, Session(connection) as session:
+        connection.begin()
+        session.begin_nested()
+
+        @event.listens_for(session, "after_transaction_end")
+        def restart_savepoint(_session: Session, transaction: Any) -> None:
+            if transaction.nested and not transaction.parent.nested:
+                session.begin_nested()
+
+        for end_transaction in (session.commit, session.rollback, session.commit):
+            add(session)
+            end_transaction()
+
+    assert list_errors(caplog) == []
+
+
+# Other applications are unaffected
+
+
+@on_drivers("postgres-psycopg")
+def test_a_session_still_runs_a_statement_that_is_not_a_string(engine: Engine) -> None:
+    statement: Any = b"SELECT 7"
+    with Session(engine) as session:
+        assert session.connection().exec_driver_sql(statement).scalar_one() == 7
+
+
+@ON_SQLITE
+def test_an_abandoned_session_that_its_own_object_refers_to_returns_its_connection(engine: Engine) -> None:
+    def fail_request(session: Session) -> None:
+        order = Order(name="discarded")
+        vars(order)["repository"] = session
+        session.add(order)
+        add(session)
+
+    abandon_after(fail_request, engine)
+
+    pool: Any = engine.pool
+    assert pool.checkedout() == 0
+
+
+@on_drivers("mysql-pymysql")
+def test_a_two_phase_session_reports_its_event_too(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
+    with Session(engine, twophase=True) as session:
+        event_id = add_after_the_commit(session)
+
+    (error,) = list_errors(caplog)
+    assert event_id in error
 
 
 # Calls without `await`
