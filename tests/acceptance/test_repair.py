@@ -43,6 +43,16 @@ def test_named_events_are_published_again_with_include_unapplied(inline: Inline,
     assert inline.run("relay", "--until-empty", "--json", env=shop.env).json["sent"] == 2
 
 
+def test_requeue_names_the_ids_that_it_skips(inline: Inline, shop: Shop) -> None:
+    (known,) = shop.add_events(1)
+    unknown = "0193a5c2-7b1e-7cde-8f00-0123456789ab"
+    shop.send_all()
+
+    result = inline.run("requeue", "--include-unapplied", known, unknown, "--yes", "--json", env=shop.env)
+
+    assert result.assert_stderr(f"Skipped: {unknown}.").json["requeued"] == 1
+
+
 def test_file_with_a_malformed_last_line_changes_nothing(inline: Inline, shop: Shop) -> None:
     lines = [f'{{"kind":"orphan","event_id":"{event_id}"}}' for event_id in shop.add_events(250)]
     shop.execute("DELETE FROM pillarbox_ready")
