@@ -69,9 +69,9 @@ class TaskApplication(ABC):
         """Return True if the application's own configuration shows that it will send tasks through the outbox."""
         return False
 
-    def acknowledges_early(self) -> bool:
-        """Return True if its workers, by default, acknowledge a task before they run it."""
-        return False
+    def find_unsafe_acknowledgment_setting(self) -> str | None:
+        """Return the name of a setting that is off, so that a worker acknowledges a task that has not finished."""
+        return None
 
     @abstractmethod
     def open_redis_client(self, timeout: float) -> AbstractContextManager[Any]:

@@ -101,6 +101,8 @@ def test_celery_without_late_acknowledgment_causes_a_warning(doctor: DoctorHarne
     configure(app)
     doctor.assert_verdict("task-acknowledgment", "warn", "celery:shop: task_acks_late is off")
     app.conf.task_acks_late = True
+    doctor.assert_verdict("task-acknowledgment", "warn", "celery:shop: task_reject_on_worker_lost is off")
+    app.conf.task_reject_on_worker_lost = True
     doctor.assert_verdict("task-acknowledgment", "pass")
 
 

@@ -49,19 +49,20 @@ def task_brokers(context: CheckContext) -> Iterator[Evidence]:
     why=gettext("By default, Celery acknowledges a task before it runs, so a crash of the worker loses it."),
 )
 def task_acknowledgment(context: CheckContext) -> Iterator[Evidence]:
-    """Read the setting `task_acks_late` of each Celery application that sends tasks through the outbox.
+    """Read `task_acks_late` and `task_reject_on_worker_lost` of each Celery application that uses the outbox.
 
-    This reads the settings of this process, and not those of your workers. It does not see the option `acks_late` of
-    a single task. Dramatiq always acknowledges a task after it has run.
+    This reads the settings of this process, and not those of your workers. It does not see the options of a
+    single task. Dramatiq always acknowledges a task after it has run.
     """
     applications = list_applications_in_use(context)
     if not applications:
         raise NotApplicableError("no application in the setting `tasks` uses the outbox")
 
     for application in applications:
-        if application.acknowledges_early():
+        setting = application.find_unsafe_acknowledgment_setting()
+        if setting is not None:
             yield warned(
-                f"{application.name}: task_acks_late is off, so a worker that crashes loses the tasks that it runs",
+                f"{application.name}: {setting} is off, so a worker that crashes loses the tasks that it runs",
                 "Turn on Celery's task_acks_late and task_reject_on_worker_lost. A task can then run twice.",
             )
         else:
