@@ -77,8 +77,9 @@ def find_atomic_aliases() -> list[str]:
 
 
 def _is_replica(db: Any) -> bool:
-    """Return True for a mirror without an outbox. A mirror with an outbox is a second connection to the primary."""
-    return bool(db.settings_dict["TEST"].get("MIRROR")) and db.alias not in conf.current().databases
+    """Return True for a database with ``TEST["MIRROR"]``. If ``DATABASES`` lists it, the project writes to it."""
+    test_settings = db.settings_dict.get("TEST", {})  # An alias that was added at run time may lack the defaults.
+    return bool(test_settings.get("MIRROR")) and db.alias not in conf.current().databases
 
 
 def _outside_atomic_error(db: Any, call_name: str) -> OutsideAtomicError:

@@ -467,6 +467,13 @@ class Commits(Capturing, TransactionTestCase):
 
         assert ([event.payload[0] for event in self.events.committed()], take_sent()) == ([[1], [3]], ["add"])
 
+    def test_a_database_without_test_settings_is_not_a_replica(self):
+        with patch.dict(connections["default"].settings_dict), atomic():
+            del connections["default"].settings_dict["TEST"]
+            add.delay(1)
+
+        assert [event.payload[0] for event in self.events.committed()] == [[1]]
+
     def test_a_block_on_a_mirror_with_an_outbox_is_a_transaction(self):
         self.enterContext(patch.dict(connections["other"].settings_dict["TEST"], MIRROR="default"))
 
