@@ -21,7 +21,7 @@ from pillarbox.events.codec import JSON
 from pillarbox.events.destination import application_name, task_queue
 from pillarbox.events.event import Event
 from pillarbox.events.ids import storable_id
-from pillarbox.support.introspection import has_mocked_method, is_method_named, is_mock
+from pillarbox.support.introspection import get_result_id, has_mocked_method, is_method_named, is_mock
 from pillarbox.support.process.dependencies import importing
 
 with importing("dramatiq"):
@@ -131,8 +131,7 @@ def send(session: Target | AsyncTarget, actor: Any, /, *args: Any, **kwargs: Any
     method = actor.send if isinstance(actor, dramatiq.Actor) else actor
     owner = getattr(method, "__self__", None)
     if is_mock(method) or has_mocked_method(owner, *_SEND_METHODS):
-        # A mock can return anything, including None.
-        return run_in_session(session, "send()", lambda _: str(getattr(method(*args, **kwargs), "message_id", "")))
+        return run_in_session(session, "send()", lambda _: get_result_id(method(*args, **kwargs), "message_id"))
 
     has_arguments = bool(args or kwargs)
     delay = None

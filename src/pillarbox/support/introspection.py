@@ -27,6 +27,12 @@ def is_mock(value: object) -> bool:
     return hasattr(value, "assert_called")
 
 
+def get_result_id(result: object, attribute: str) -> str:
+    """Return the ID in the result of a task call, or an empty string if a mock has returned something without an ID."""
+    result_id = getattr(result, attribute, "")
+    return "" if is_mock(result_id) else str(result_id)  # A mock would record `str()` as one more call.
+
+
 def has_mocked_method(owner: object, *names: str) -> bool:
     """Return True if a test has mocked one of these methods, on the object or on any of its classes."""
     holders = (owner, *owner.__class__.__mro__)

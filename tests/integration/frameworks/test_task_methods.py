@@ -95,7 +95,7 @@ def test_a_mock_gets_its_usual_call(project, session, pillarbox_outbox, path, mo
         assert isinstance(store(session, project.find(path), *args, **kwargs), str)
 
     method = getattr(mock, method_name) if mocked == "whole object" else mock
-    usual_call, our_call = method.call_args_list
+    usual_call, our_call = method.mock_calls  # This includes any calls on the results.
     assert our_call == usual_call
 
     store(session, project.find(path), *args, **kwargs)

@@ -9,7 +9,7 @@ from typing import Any, Final
 from celery import Celery, Signature, Task
 
 from pillarbox.errors import InvalidEventError
-from pillarbox.support.introspection import has_mocked_method, is_method_named, is_mock
+from pillarbox.support.introspection import get_result_id, has_mocked_method, is_method_named, is_mock
 
 _POSITIONAL_PARAMETERS: Final = {"apply_async": ("args", "kwargs"), "send_task": ("name", "args", "kwargs")}
 
@@ -83,4 +83,4 @@ def reaches_mock(signature: Signature) -> bool:
 
 def get_task_id(result: Any) -> str:
     """Return the ID of an ``AsyncResult``. A mock can return anything instead, including None."""
-    return str(getattr(result, "id", ""))
+    return get_result_id(result, "id")
