@@ -45,7 +45,7 @@ def _load_item(item: object) -> list[TaskApplication]:
         raise ObjectImportError(
             f"The setting `tasks` names {shown}, where there is no Celery application and no Dramatiq broker.",
             fix="Use the name that you pass to `celery -A`, such as shop or shop.celery:app. For Dramatiq, name"
-            " the module that calls pillarbox.frameworks.dramatiq.configure().",
+            " the name that you give to `dramatiq`. Importing it must call pillarbox.frameworks.dramatiq.configure().",
         )
 
     return applications
