@@ -279,8 +279,9 @@ def test_no_task_of_a_group_is_confirmed_while_its_queue_is_missing(each_rabbitm
     with create_app(each_rabbitmq_url) as app, open_channel(each_rabbitmq_url) as channel:
         outcomes = publish(app, create_tasks(app, 110, task_id=task_id), lambda: channel.queue_delete("celery"))
 
-    assert {outcome.cause for outcome in outcomes[1:101]} == {"unroutable"}
-    assert list_confirmed(outcomes)[1:] == take_numbers(each_rabbitmq_url) == list(range(101, 110))
+    assert {outcome.cause for outcome in outcomes[1:4]} == {"unroutable"}
+    assert list_confirmed(outcomes)[1:] == take_numbers(each_rabbitmq_url)
+    assert list_confirmed(outcomes)[-105:] == list(range(5, 110))  # The first group has up to four tasks.
 
 
 @pytest.mark.parametrize("task_id", [None, "the same", b"bytes"])
@@ -293,8 +294,7 @@ def test_an_unroutable_task_within_a_group_is_not_confirmed(each_rabbitmq_url: s
 
     queued = take_numbers(each_rabbitmq_url)
     assert queued == [number for number, key in enumerate(routing_keys) if key == "good"]
-    assert set(confirmed) <= set(queued)
-    assert confirmed == queued or task_id is not None  # Otherwise, a return may belong to several tasks.
+    assert confirmed == queued
 
 
 def test_a_task_that_closes_the_channel_fails_alone(each_rabbitmq_url: str) -> None:

@@ -81,7 +81,14 @@ def refuse_large(task: Message) -> Outcome:
 def test_a_queues_tasks_leave_in_the_order_of_their_calls_and_in_groups_of_up_to_100() -> None:
     shop = Shop()
     assert shop.publish(tasks(250)[::-1]) == [Confirmed()] * 250
-    assert shop.groups == [[0], [*range(1, 101)], [*range(101, 201)], [*range(201, 250)]]
+    assert shop.groups == [
+        [0],
+        [*range(1, 5)],
+        [*range(5, 25)],
+        [*range(25, 125)],
+        [*range(125, 225)],
+        [*range(225, 250)],
+    ]
 
 
 def test_queues_take_turns() -> None:
@@ -92,8 +99,8 @@ def test_queues_take_turns() -> None:
 
 def test_a_large_task_goes_alone_and_a_group_has_a_limited_size() -> None:
     shop = Shop()
-    shop.publish([*tasks(3), task(3, size=20_000), *(task(number, size=16_000) for number in range(4, 24))])
-    assert list(map(len, shop.groups)) == [1, 2, 1, 16, 4]
+    shop.publish([*tasks(3), task(3, size=20_000), *(task(number, size=16_000) for number in range(4, 28))])
+    assert list(map(len, shop.groups)) == [1, 2, 1, 5, 16, 3]
 
 
 def test_the_tasks_of_a_key_go_singly_in_the_batchs_order_and_wait_for_a_refused_one() -> None:
@@ -114,6 +121,11 @@ def test_tasks_that_are_refused_for_their_size_delay_no_other_task(large: set[in
     assert {number for number, outcome in enumerate(outcomes) if outcome != Confirmed()} == large
 
 
+def test_consecutive_tasks_that_are_refused_for_an_option_delay_no_other_task() -> None:
+    outcomes = Shop(lambda task: FULL if 30 <= number_of(task) < 200 else Confirmed()).publish(tasks(500))
+    assert outcomes == [Confirmed()] * 30 + [FULL] * 170 + [Confirmed()] * 300
+
+
 def test_the_smallest_task_does_not_overtake_another_one_of_its_key() -> None:
     shop = Shop(refuse_large)
     large = [task(number, size=200, key=key) for number, key in enumerate("abcd")]
@@ -121,18 +133,18 @@ def test_the_smallest_task_does_not_overtake_another_one_of_its_key() -> None:
     assert shop.groups == [[0], [1], [2], [4], [3], [5]]
 
 
-def test_a_full_queue_costs_four_tries_and_delays_no_other_queue_or_routing_key() -> None:
+def test_a_full_queue_costs_five_tries_and_delays_no_other_queue_or_routing_key() -> None:
     shop = Shop(lambda task: FULL if number_of(task) < 50 else Confirmed())
     outcomes = shop.publish([*tasks(50), task(50, "bills"), task(51)._replace(routing_key="other")])
 
-    assert outcomes == [FULL] * 4 + [NOT_TRIED] * 46 + [Confirmed()] * 2
-    assert len(shop.groups) == 6
+    assert outcomes == [FULL] * 4 + [NOT_TRIED] * 45 + [FULL] + [Confirmed()] * 2
+    assert len(shop.groups) == 7
 
 
 def test_a_queue_that_fills_up_gets_no_further_group() -> None:
     shop = Shop(lambda task: FULL if number_of(task) >= 50 else Confirmed())
-    assert shop.publish(tasks(500)) == [Confirmed()] * 50 + [FULL] * 54 + [NOT_TRIED] * 396
-    assert list(map(len, shop.groups)) == [1, 100, 1, 1, 1]
+    assert shop.publish(tasks(500)) == [Confirmed()] * 50 + [FULL] * 78 + [NOT_TRIED] * 371 + [FULL]
+    assert list(map(len, shop.groups)) == [1, 4, 20, 100, 1, 1, 1, 1]
 
 
 @pytest.mark.parametrize("has_accepted_one", [True, False])
@@ -167,15 +179,15 @@ def test_a_task_that_breaks_the_connection_repeats_one_group_and_fails_alone() -
     broken = Unknown("ConnectionResetError: reset by the broker", scope="route")
 
     assert shop.publish(tasks(6)) == [Confirmed(), Confirmed(), broken, Confirmed(), broken, Confirmed()]
-    assert shop.groups == [[0], [1, 2, 3, 4, 5], [1], [2], [3], [4], [5]]
+    assert shop.groups == [[0], [1, 2, 3, 4], [1], [2], [3], [4], [5]]
 
 
-def test_a_queue_whose_tasks_all_break_the_connection_costs_five_tries() -> None:
+def test_a_queue_whose_tasks_all_break_the_connection_costs_six_tries() -> None:
     shop = Shop(break_on(range(50)))
     *failures, other = shop.publish([*tasks(50), task(50, "bills")])
 
     assert (other, {failure.scope for failure in failures}) == (Confirmed(), {"route"})
-    assert len(shop.groups) == 6
+    assert len(shop.groups) == 7
 
 
 def test_a_group_may_have_been_stored_if_its_broker_has_stopped() -> None:
@@ -184,11 +196,25 @@ def test_a_group_may_have_been_stored_if_its_broker_has_stopped() -> None:
         return break_on(range(50, 51))(task)
 
     shop = Shop(answer)
-    first, *failures = shop.publish(tasks(110))
+    outcomes = shop.publish(tasks(134))
+    failures = outcomes[25:]
 
-    assert first == Confirmed()
+    assert outcomes[:25] == [Confirmed()] * 25
     assert list(map(type, failures)) == [Unknown] * 100 + [Unavailable] * 9
     assert {failure.scope for failure in failures} == {"broker"}
+
+
+def test_the_tasks_of_a_group_that_timed_out_go_singly_afterwards() -> None:
+    def answer(task: Message) -> Outcome:
+        if number_of(task) == 4:
+            raise TimeoutError
+        return Confirmed()
+
+    with closing(TaskPublisher(Shop(answer), timeout=FOREVER)) as publisher:
+        publisher.publish(tasks(5))
+        outcomes = publisher.publish(tasks(5)[1:])
+
+    assert list(map(type, outcomes)) == [Confirmed, Confirmed, Confirmed, Unknown]
 
 
 def test_a_connection_that_breaks_slowly_is_an_outage(clock: FakeClock) -> None:

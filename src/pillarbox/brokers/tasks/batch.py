@@ -2,10 +2,11 @@
 
 * The queues take turns, and each queue's tasks leave in the order of their calls.
 * A *group* is several tasks that are sent without waiting for the broker in between. A queue gets a group only after it
-  has accepted its previous task in this batch, so a full or missing queue is found with single tasks.
+  has accepted its previous task in this batch, so a full or missing queue is found with single tasks. The groups of
+  a batch grow in a few steps, so that they do not time out on a slow network.
 * A refusal does not show whether the task or its queue is the cause: RabbitMQ gives the same answer for a full queue
-  and for a task that exceeds the queue's size. After three refusals in a row, the smallest waiting task is tried.
-  If that is refused too, the others wait without being tried, because each refusal costs a new connection.
+  and for a task that exceeds the queue's size. After three refusals in a row, the smallest waiting task is tried,
+  and then the newest. If those are refused too, the others wait, because each refusal costs a new connection.
 """
 
 from __future__ import annotations
@@ -24,12 +25,18 @@ _MAX_GROUP_TASKS: Final = 100
 """If the connection breaks, this many tasks can reach their queue twice."""
 
 _MAX_GROUP_BYTES: Final = 256 * 1024
-"""A whole group must be confirmed within one timeout, even on a slow network."""
+
+_GROUP_GROWTH: Final = 4
+"""A group has at most this many times the bytes that the broker has confirmed in this batch.
+
+Those took less than a second, so a group needs less than the default timeout of five seconds at the same speed.
+"""
 
 _MAX_GROUPED_TASK_BYTES: Final = 16 * 1024
 """A larger task is sent alone. If it exceeds RabbitMQ's limit, the broker closes the channel and confirms no others."""
 
 _REFUSALS_BEFORE_SMALLEST: Final = 3
+_REFUSALS_BEFORE_NEWEST: Final = 4
 
 _Route = tuple[str, str | None]
 """A destination and a routing key."""
@@ -61,6 +68,7 @@ class TaskBatch(MessageBatch):
         self._working_routes: set[_Route] = set()  # These have accepted a task of this batch.
         self._last_refusals: dict[_Route, FailedOutcome] = {}
         self._refusals_in_a_row = Counter[_Route]()
+        self._confirmed_bytes = 0
 
         self._queues: dict[str, _Queue] = {}
         for index in sorted(range(len(messages)), key=self._position_of_call):
@@ -91,6 +99,7 @@ class TaskBatch(MessageBatch):
             self._set_outcome(queue, index, outcome)
             route = self._route_of(index)
             if isinstance(outcome, Confirmed):
+                self._confirmed_bytes += self._size_of(index)
                 self._working_routes.add(route)
                 self._refusals_in_a_row[route] = 0
                 refusals.pop(route, None)
@@ -150,12 +159,13 @@ class TaskBatch(MessageBatch):
         if queue.has_been_interrupted or not queue.has_accepted_previous:
             return 1
 
+        max_bytes = min(_MAX_GROUP_BYTES, _GROUP_GROWTH * self._confirmed_bytes)
         count = 0
         total_bytes = 0
         for index in islice(queue.waiting, _MAX_GROUP_TASKS):
             size = self._size_of(index)
             total_bytes += size
-            fits = size <= _MAX_GROUPED_TASK_BYTES and total_bytes <= _MAX_GROUP_BYTES
+            fits = size <= _MAX_GROUPED_TASK_BYTES and total_bytes <= max_bytes
             is_ordered = self.ordering_key(index) is not None  # It must wait for the confirmation of its predecessor.
             if is_ordered or not fits or not self._can_group(self.messages[index]):
                 break
@@ -180,24 +190,26 @@ class TaskBatch(MessageBatch):
         count = self._refusals_in_a_row[route]
         waiting = [index for index in queue.waiting if self._route_of(index) == route]
 
-        if refusal.certain or count > _REFUSALS_BEFORE_SMALLEST:
+        if refusal.certain or count > _REFUSALS_BEFORE_NEWEST:
             ordered_keys = {self.ordering_key(index) for index in waiting} - {None}
             behind_them = [index for index in queue.waiting if self.ordering_key(index) in ordered_keys]
             self._skip(queue, {*waiting, *behind_them}, _not_tried(refusal))
         elif count == _REFUSALS_BEFORE_SMALLEST:
-            self._move_smallest_to_front(queue, route)
+            self._move_to_front(queue, route, lambda candidates: min(candidates, key=self._size_of))
+        elif count == _REFUSALS_BEFORE_NEWEST:  # Consecutive calls often share a wrong option.
+            self._move_to_front(queue, route, lambda candidates: candidates[-1])
 
-    def _move_smallest_to_front(self, queue: _Queue, route: _Route) -> None:
-        """Let the route's smallest task go next, among those that do not wait for another task of their key."""
+    def _move_to_front(self, queue: _Queue, route: _Route, choose: Callable[[list[int]], int]) -> None:
+        """Let one of the route's tasks go next, among those that do not wait for another task of their key."""
         first_of_each_key: dict[object, int] = {}
         for index in queue.waiting:
             first_of_each_key.setdefault(self.ordering_key(index) or index, index)
 
         candidates = [index for index in first_of_each_key.values() if self._route_of(index) == route]
         if candidates:
-            smallest = min(candidates, key=self._size_of)
-            queue.waiting.remove(smallest)
-            queue.waiting.appendleft(smallest)
+            chosen = choose(candidates)
+            queue.waiting.remove(chosen)
+            queue.waiting.appendleft(chosen)
 
     def _skip(self, queue: _Queue, indexes: Collection[int], outcome: Outcome) -> None:
         """Do not send these tasks in this batch. One that was interrupted keeps that outcome."""

@@ -20,7 +20,7 @@ class Confirmations:
     def __init__(self, channel: Any) -> None:
         self._connection = channel.connection
         self._last_tag = 0
-        self._unanswered: dict[int, object] = {}  # The task ID for each delivery tag.
+        self._unanswered: dict[int, tuple[str, str]] = {}  # The exchange and routing key for each delivery tag.
         self._outcomes: dict[int, Outcome] = {}
 
         channel.events["basic_ack"].add(self._on_ack)
@@ -28,10 +28,10 @@ class Confirmations:
         channel.events["basic_return"].add(self._on_return)
         channel.confirm_select()
 
-    def expect(self, task_id: object) -> None:
+    def expect(self, exchange: str, routing_key: str) -> None:
         """Record the task that is published next. This must be called once for each message on the channel."""
         self._last_tag += 1
-        self._unanswered[self._last_tag] = task_id
+        self._unanswered[self._last_tag] = (exchange, routing_key)
 
     def wait(self, timeout: float) -> list[Outcome]:
         """Return the outcomes of the tasks that were published since the previous call, in the same order."""
@@ -54,11 +54,10 @@ class Confirmations:
             del self._unanswered[tag]
             self._outcomes.setdefault(tag, outcome)  # A task that was returned stays rejected.
 
-    def _on_return(self, error: Exception, _exchange: str, _routing_key: str, message: Any) -> None:
-        """Reject each task that may be the returned one. A return has no tag, and two tasks can have the same ID."""
-        returned_id = (message.headers or {}).get("id")
-        tags = [tag for tag, task_id in self._unanswered.items() if task_id == returned_id]
+    def _on_return(self, error: Exception, exchange: str, routing_key: str, _message: Any) -> None:
+        """Reject each task that may be the returned one. A return has no tag, and the caller can choose a task's ID."""
+        tags = [tag for tag, route in self._unanswered.items() if route == (exchange, routing_key)]
 
         rejected = Rejected(f"{type(error).__name__}: {error}", scope="route", cause=cause_of_reply(error))
-        for tag in tags or self._unanswered:  # An ID that is not a string may come back with another type.
+        for tag in tags or self._unanswered:  # If no route matches, it may be any task.
             self._outcomes[tag] = rejected

@@ -6,6 +6,7 @@ import queue
 import threading
 import time
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Final
@@ -37,6 +38,7 @@ _CONNECT_SECONDS: Final = 120.0
 """The time for the application's client to try all its addresses. pika, for example, needs 15 s to skip one."""
 
 _MAX_UNRESPONSIVE_CONNECTIONS: Final = 8
+_MAX_UNANSWERED_IDS: Final = 1_000
 
 Send = Callable[[Sequence[Message]], list[Outcome]]
 """Sends one task or a group of tasks, and returns the broker's answer for each. It raises if any answer is unknown."""
@@ -96,6 +98,8 @@ class TaskPublisher(Publisher):
         self._connection: _Connection | None = None
         self._threads: list[threading.Thread] = []
         self._log_limiter = LogRateLimiter()
+        # The tasks that were in flight when an outage began. One of them may be its cause, so they now go singly.
+        self._unanswered_ids: deque[str] = deque(maxlen=_MAX_UNANSWERED_IDS)
 
     def identity(self) -> BrokerIdentity:
         return self._application.identity
@@ -111,7 +115,12 @@ class TaskPublisher(Publisher):
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
         """Send the tasks, singly or in groups. `TaskBatch` chooses which go next."""
-        batch = TaskBatch(messages, unordered, self._application.can_group)
+        unanswered_ids = set(self._unanswered_ids)
+
+        def can_group(message: Message) -> bool:
+            return message.event_id not in unanswered_ids and self._application.can_group(message)
+
+        batch = TaskBatch(messages, unordered, can_group)
         deadline = time.monotonic() + _BATCH_SECONDS
 
         while time.monotonic() < deadline and (group := batch.next_group()):
@@ -127,6 +136,7 @@ class TaskPublisher(Publisher):
                 self.close()
                 reason = f"{type(error).__name__}: {error}"
                 if _is_outage(error, seconds=time.monotonic() - started_at):
+                    self._unanswered_ids += [messages[index].event_id for index in group]
                     unknown = Unknown(reason, certain=proves_outage(error), cause=cause_of(error))
                     return batch.end_with_outage(group, unknown)
 
