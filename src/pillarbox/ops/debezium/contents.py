@@ -92,4 +92,5 @@ def _has_own_headers(record: WholeRecord, packed: str | None) -> bool:
     except ValueError:  # Another program wrote this row. Without Pillarbox's transform, Debezium publishes it as it is.
         return record.headers.get(message.PACKED) == packed
 
-    return all(record.headers.get(name, "") == own_headers[name] for name in own_headers if name not in _TRACE_HEADERS)
+    names = [name for name in own_headers if name not in _TRACE_HEADERS]
+    return all((message.read_header(record.headers, name) or "") == own_headers[name] for name in names)

@@ -135,6 +135,12 @@ def test_a_record_with_the_contents_of_its_row_has_no_differences(headers: dict[
     assert find_differences(RECORD._replace(headers=HEADERS | headers), ROW) == []
 
 
+def test_headers_that_are_still_packed_are_no_difference() -> None:
+    """Without Pillarbox's transform, the reader leaves them packed if another transform has added a header."""
+    headers = {name: value for name, value in HEADERS.items() if name not in ("tenant", "traceparent")}
+    assert find_differences(RECORD._replace(headers=headers | {PACKED: '{"tenant": "a"}'}), ROW) == []
+
+
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
