@@ -272,9 +272,7 @@ proxy.half_open()
 inbox_connection.PING_AFTER_SECONDS = 0
 run_atomic_handler()
 
-# A handler without a transaction also tests a connection that was used a moment ago.
 proxy.half_open()
-inbox_connection.PING_AFTER_SECONDS = 600
 with inbox.without_transaction():
     connection.cursor().execute("SELECT 1")
 """

@@ -115,17 +115,22 @@ def disconnect_after(connection: Connection, seconds: float) -> Iterator[None]:
 
     TCP timeouts do not notice a proxy or a frozen server, whose host still answers. Most drivers have no timeout for a
     single call, so a thread waits during the block.
+
+    Raises:
+        TimeoutError: The block has succeeded, but too late. A driver may have had the answer in its buffer.
     """
     get_file_descriptor = _GET_FILE_DESCRIPTOR[connection.dialect.driver]
     # The driver may close its own descriptor, and another socket may then get the same number.
     descriptor = socket.dup(get_file_descriptor(connection.connection.driver_connection))
     has_ended = threading.Event()
+    is_late = threading.Event()
 
     def disconnect_if_late() -> None:
         if has_ended.wait(seconds):
             socket.close(descriptor)
             return
 
+        is_late.set()
         with socket.socket(fileno=descriptor) as client, suppress(OSError):  # The server may have just disconnected.
             client.shutdown(socket.SHUT_RDWR)
 
@@ -139,6 +144,9 @@ def disconnect_after(connection: Connection, seconds: float) -> Iterator[None]:
         yield
     finally:
         has_ended.set()
+
+    if is_late.is_set():
+        raise TimeoutError(f"the database did not answer within {seconds:g} s")
 
 
 def set_server_timeouts(connection: Connection, idle_timeout: float) -> None:

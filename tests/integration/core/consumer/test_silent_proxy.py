@@ -1,7 +1,9 @@
 """After a failover, a proxy's old connections stay open but silent. New connections work."""
 
+import select
 from collections.abc import Iterator
 from contextlib import closing
+from typing import Any
 
 import pytest
 from sqlalchemy import Engine, NullPool, create_engine
@@ -11,6 +13,7 @@ from pillarbox.core.consumer.transactions import connection_pool, inbox_connecti
 from pillarbox.core.consumer.transactions.connection_pool import Borrower, ConnectionPool, OpenConnection
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
 from pillarbox.db.connections.consumer_engine import is_async_url
+from pillarbox.db.connections.network_timeouts import disconnect_after
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, write_effect
 from pillarbox_lab.proxy import FaultProxy
 from services.waiting import wait_until
@@ -68,6 +71,16 @@ def test_a_quiet_consumer_replaces_its_silent_connections(
             proxy.heal()  # The heartbeat's connection has a longer timeout, which would delay the stop.
 
     assert (consumer.stats.retried, consumer.stats.database_unavailable) == (0, 0)
+
+
+@pytest.mark.parametrize("direct", ["postgres"], indirect=True)
+def test_a_block_that_succeeds_after_its_connection_was_shut_down_still_fails(direct: Engine) -> None:
+    with direct.connect() as connection:
+        driver_connection: Any = connection.connection.driver_connection
+        with pytest.raises(TimeoutError), disconnect_after(connection, 0):
+            select.select([driver_connection], [], [], 30)  # A socket that was shut down is readable.
+
+        connection.invalidate()
 
 
 @pytest.mark.parametrize("direct", ["postgres"], indirect=True)
