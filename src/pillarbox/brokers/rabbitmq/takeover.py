@@ -90,8 +90,8 @@ class Takeover:
             if count == 0 or (count is None and not self._unacknowledged):
                 return True
 
-            # The last count stays valid during an outage of the API. But statistics may have been turned off for good,
-            # so they get only one more wait to return.
+            # The last count stays valid during an outage of the API. If the API answers without statistics, they may
+            # have been turned off for good. So the count is forgotten, and the next check ends the wait.
             if statistics is not None:
                 self._unacknowledged = count or 0
 

@@ -60,7 +60,7 @@ class Relay(ABC):
         Raises:
             BrokerUnavailableError: The broker was unavailable for ``outage_timeout`` seconds (PB-005).
             DatabaseUnavailableError: The database was unavailable for ``outage_timeout`` seconds (PB-004).
-            DeadlineExceededError: ``until_empty`` is set, and the relay got no partition within ``outage_timeout``
+            DeadlineExceededError: ``until_empty`` is set, and the relay has had no partition for ``outage_timeout``
                 plus one lease (PB-075).
             BrokerMismatchError: ``until_empty`` is set and the outbox is recorded as using another broker (PB-155).
             PillarboxError: An error that waiting cannot resolve, such as an invalid URL, a missing client library or

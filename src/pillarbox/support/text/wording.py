@@ -95,8 +95,8 @@ def _quote_word(word: str) -> str:
     if text == word:
         return f"\"$(printf '{escaped}')\""
 
-    # $(...) drops final line breaks, so they come from IFS, which is a space, a tab and a line break. Masking hides a
-    # URL up to the next space, so the space before the parenthesis protects them.
+    # $(...) drops final line breaks, so they come from IFS, which is a space, a tab and a line break. If the word is
+    # a URL, masking can replace everything up to the next space. The space before the parenthesis keeps the rest.
     line_breaks = "${IFS#??}" * (len(word) - len(text))
     return f"\"$(printf '{escaped}' ){line_breaks}\""
 

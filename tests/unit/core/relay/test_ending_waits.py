@@ -9,7 +9,7 @@ import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Outcome, Rejected, Unknown
-from pillarbox.core.relay import outages
+from pillarbox.core.relay import outages, retries
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.errors import BrokerUnavailableError, DatabaseUnavailableError, DeadlineExceededError
 from pillarbox.events.message import Message
@@ -84,6 +84,28 @@ def test_a_run_ends_if_the_broker_stays_unavailable_for_one_destination(outbox: 
         run_until_empty(make_relay(outbox, publisher, **SHORT_LEASE), outage_timeout=0.1)
 
     assert len(publisher.arrived) == 3
+
+
+def test_a_run_does_not_give_up_on_its_broker_while_events_are_being_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each probe of an unavailable destination adds one more event. Together, the probes outlast the run's limit."""
+    monkeypatch.setattr(outages, "MIN_PROBE_DELAY", 0.1)
+    monkeypatch.setattr(retries, "MAX_PROBE_DELAY", 0.1)
+    outbox = MemoryOutbox()
+    outbox.add([message("k", 1, "refunds")])
+    later_events = messages(25, 1)
+
+    def answer(published: Message) -> Outcome | None:
+        if published.destination != "refunds":
+            return None
+        if later_events:
+            outbox.add([later_events.pop()])
+        return Rejected("no leader", scope="destination", certain=True, cause="broker-unavailable")
+
+    publisher = MemoryPublisher(answer)
+    with pytest.raises(BrokerUnavailableError, match="unavailable for some events"):
+        run_until_empty(make_relay(outbox, publisher, lease=2.0, broker_timeout=0.2), outage_timeout=0.1)
+
+    assert len(publisher.arrived) == 25
 
 
 @pytest.mark.parametrize(
