@@ -44,8 +44,8 @@ def _load_item(item: object) -> list[TaskApplication]:
         shown = repr(item) if isinstance(item, str) else f"a {type(item).__name__}"
         raise ObjectImportError(
             f"The setting `tasks` names {shown}, where there is no Celery application and no Dramatiq broker.",
-            fix="Use the name that you pass to `celery -A`, such as shop or shop.celery:app. For Dramatiq, name"
-            " the name that you give to `dramatiq`. Importing it must call pillarbox.frameworks.dramatiq.configure().",
+            fix="Use the name that you pass to `celery -A`, such as shop or shop.celery:app. For Dramatiq, use"
+            " the name that you pass to `dramatiq`. Importing it must call pillarbox.frameworks.dramatiq.configure().",
         )
 
     return applications

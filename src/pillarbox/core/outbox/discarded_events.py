@@ -34,7 +34,7 @@ _CONNECTION_KEY: Final = "pillarbox.sessions"  # In Connection.info: weak refere
 _MAX_LISTED_EVENTS: Final = 10
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, slots=True)
 class _AddedEvent:
     """An event in a session's transaction.
 
@@ -81,9 +81,15 @@ class _SessionWork:
 
     def report_after_close(self) -> None:
         """Report the events that ``close()`` has discarded."""
-        events = self._take_events_without_data()
-        kept = [added for added in events if added.is_in_outer_transaction()]
-        self._report([added for added in events if added not in kept], "was closed")
+        kept = []
+        discarded = []
+        for added in self._take_events_without_data():
+            if added.is_in_outer_transaction():
+                kept.append(added)
+            else:
+                discarded.append(added)
+
+        self._report(discarded, "was closed")
 
         # The owner of an outer transaction may still commit these. But a transaction that outlasts a test belongs to
         # a fixture, and the same code would lose them in production.
