@@ -297,6 +297,16 @@ def test_an_unroutable_task_within_a_group_is_not_confirmed(each_rabbitmq_url: s
     assert confirmed == queued
 
 
+def test_an_unroutable_task_does_not_repeat_the_others_of_a_headers_exchange(each_rabbitmq_url: str) -> None:
+    queue = Queue("celery", Exchange("tasks", "headers"), binding_arguments={"region": "eu"})
+    with create_app(each_rabbitmq_url, task_queues=[queue]) as app:
+        regions = ["us" if number % 7 == 3 else "eu" for number in range(30)]
+        tasks = [create_task(app, n, exchange="tasks", headers={"region": region}) for n, region in enumerate(regions)]
+        confirmed = list_confirmed(publish(app, tasks))
+
+    assert confirmed == take_numbers(each_rabbitmq_url) == [n for n, region in enumerate(regions) if region == "eu"]
+
+
 def test_a_task_that_closes_the_channel_fails_alone(each_rabbitmq_url: str) -> None:
     with create_app(each_rabbitmq_url) as app:
         tasks = create_tasks(app, 20)

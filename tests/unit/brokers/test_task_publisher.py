@@ -211,10 +211,25 @@ def test_the_tasks_of_a_group_that_timed_out_go_singly_afterwards() -> None:
         return Confirmed()
 
     with closing(TaskPublisher(Shop(answer), timeout=FOREVER)) as publisher:
-        publisher.publish(tasks(5))
+        _first, *group = publisher.publish(tasks(5))
         outcomes = publisher.publish(tasks(5)[1:])
 
-    assert list(map(type, outcomes)) == [Confirmed, Confirmed, Confirmed, Unknown]
+    reason = "TimeoutError: "
+    assert group == [Unknown(reason, certain=True)] * 4  # None of them is blamed yet.
+    assert outcomes == [Confirmed(), Confirmed(), Confirmed(), Unknown(reason)]
+
+
+def test_a_task_that_timed_out_does_not_stop_its_queues_later_tasks_again() -> None:
+    def answer(task: Message) -> Outcome:
+        if number_of(task) == 0:
+            raise TimeoutError
+        return Confirmed()
+
+    with closing(TaskPublisher(Shop(answer), timeout=FOREVER)) as publisher:
+        publisher.publish(tasks(3))
+        outcomes = publisher.publish(tasks(3))
+
+    assert list(map(type, outcomes)) == [Unknown, Confirmed, Confirmed]
 
 
 def test_a_connection_that_breaks_slowly_is_an_outage(clock: FakeClock) -> None:

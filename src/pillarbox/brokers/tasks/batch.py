@@ -12,7 +12,7 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, TypeGuard
@@ -58,13 +58,20 @@ class TaskBatch(MessageBatch):
         messages: The messages that were passed to ``publish``.
         unordered: The indexes that were passed to ``publish``.
         can_group: Returns True if the application's client can send this task in a group.
+        unanswered_ids: The IDs of the tasks that were in flight when outages began, starting with the oldest. One of
+            them may stall the connection again, so they are sent singly, and after their queue's other tasks.
     """
 
     def __init__(
-        self, messages: Sequence[Message], unordered: Collection[int], can_group: Callable[[Message], bool]
+        self,
+        messages: Sequence[Message],
+        unordered: Collection[int],
+        can_group: Callable[[Message], bool],
+        unanswered_ids: Iterable[str],
     ) -> None:
         super().__init__(messages, unordered)
         self._can_group = can_group
+        self._unanswered_ranks = {event_id: rank for rank, event_id in enumerate(unanswered_ids, start=1)}
         self._working_routes: set[_Route] = set()  # These have accepted a task of this batch.
         self._last_refusals: dict[_Route, FailedOutcome] = {}
         self._refusals_in_a_row = Counter[_Route]()
@@ -137,8 +144,10 @@ class TaskBatch(MessageBatch):
             self.outcomes[index] = repeated if was_sent_before else unsent
 
         if isinstance(outcome, Unknown):
+            # The relay retries the suspects of a failure together, and each retry would stop at the same task. So a
+            # task is a suspect only if it has failed alone. A failed group's tasks are sent singly next time.
             for index in group:
-                self.outcomes[index] = outcome
+                self.outcomes[index] = outcome if len(group) == 1 else repeated
 
         return self.results()
 
@@ -167,7 +176,8 @@ class TaskBatch(MessageBatch):
             total_bytes += size
             fits = size <= _MAX_GROUPED_TASK_BYTES and total_bytes <= max_bytes
             is_ordered = self.ordering_key(index) is not None  # It must wait for the confirmation of its predecessor.
-            if is_ordered or not fits or not self._can_group(self.messages[index]):
+            message = self.messages[index]
+            if is_ordered or not fits or message.event_id in self._unanswered_ranks or not self._can_group(message):
                 break
             count += 1
 
@@ -222,12 +232,16 @@ class TaskBatch(MessageBatch):
     def _list_waiting(self) -> list[int]:
         return [index for queue in self._queues.values() for index in queue.waiting]
 
-    def _position_of_call(self, index: int) -> str:
+    def _position_of_call(self, index: int) -> tuple[int, str]:
         """Return the sort key of a task. A batch is sorted by partition, but the IDs increase with each call.
 
         Tasks with an ordering key keep the batch's order, because the clocks of two processes may differ.
         """
-        return self.messages[index].event_id if self.ordering_key(index) is None else ""
+        if self.ordering_key(index) is not None:
+            return 0, ""
+
+        event_id = self.messages[index].event_id
+        return self._unanswered_ranks.get(event_id, 0), event_id
 
     def _queue_of(self, group: list[int]) -> _Queue:
         return self._queues[self.messages[group[0]].destination]

@@ -2,10 +2,24 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected
 from pillarbox.brokers.tasks.errors import FULL_QUEUE, cause_of_reply
+
+
+class PublishedTask(NamedTuple):
+    """The parts of a task by which a return can be recognized. A return has no delivery tag."""
+
+    exchange: str
+    routing_key: str
+    id: object
+
+    def may_be(self, returned: PublishedTask) -> bool:
+        """Return False only if the returned task is another one. Callers choose IDs, so two tasks can have the same."""
+        has_same_route = (self.exchange, self.routing_key) == (returned.exchange, returned.routing_key)
+        may_have_same_id = self.id == returned.id or not isinstance(self.id, str)  # Another type may not be kept.
+        return has_same_route and may_have_same_id
 
 
 class Confirmations:
@@ -20,7 +34,7 @@ class Confirmations:
     def __init__(self, channel: Any) -> None:
         self._connection = channel.connection
         self._last_tag = 0
-        self._unanswered: dict[int, tuple[str, str]] = {}  # The exchange and routing key for each delivery tag.
+        self._unanswered: dict[int, PublishedTask] = {}  # by delivery tag
         self._outcomes: dict[int, Outcome] = {}
 
         channel.events["basic_ack"].add(self._on_ack)
@@ -28,10 +42,10 @@ class Confirmations:
         channel.events["basic_return"].add(self._on_return)
         channel.confirm_select()
 
-    def expect(self, exchange: str, routing_key: str) -> None:
+    def expect(self, task: PublishedTask) -> None:
         """Record the task that is published next. This must be called once for each message on the channel."""
         self._last_tag += 1
-        self._unanswered[self._last_tag] = (exchange, routing_key)
+        self._unanswered[self._last_tag] = task
 
     def wait(self, timeout: float) -> list[Outcome]:
         """Return the outcomes of the tasks that were published since the previous call, in the same order."""
@@ -54,10 +68,11 @@ class Confirmations:
             del self._unanswered[tag]
             self._outcomes.setdefault(tag, outcome)  # A task that was returned stays rejected.
 
-    def _on_return(self, error: Exception, exchange: str, routing_key: str, _message: Any) -> None:
-        """Reject each task that may be the returned one. A return has no tag, and the caller can choose a task's ID."""
-        tags = [tag for tag, route in self._unanswered.items() if route == (exchange, routing_key)]
+    def _on_return(self, error: Exception, exchange: str, routing_key: str, message: Any) -> None:
+        """Reject each task that may be the returned one."""
+        returned = PublishedTask(exchange, routing_key, id=(message.headers or {}).get("id"))
+        tags = [tag for tag, task in self._unanswered.items() if task.may_be(returned)]
 
         rejected = Rejected(f"{type(error).__name__}: {error}", scope="route", cause=cause_of_reply(error))
-        for tag in tags or self._unanswered:  # If no route matches, it may be any task.
+        for tag in tags or self._unanswered:  # If no task matches, it may be any of them.
             self._outcomes[tag] = rejected

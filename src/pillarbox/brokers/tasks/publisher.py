@@ -98,7 +98,6 @@ class TaskPublisher(Publisher):
         self._connection: _Connection | None = None
         self._threads: list[threading.Thread] = []
         self._log_limiter = LogRateLimiter()
-        # The tasks that were in flight when an outage began. One of them may be its cause, so they now go singly.
         self._unanswered_ids: deque[str] = deque(maxlen=_MAX_UNANSWERED_IDS)
 
     def identity(self) -> BrokerIdentity:
@@ -115,12 +114,7 @@ class TaskPublisher(Publisher):
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
         """Send the tasks, singly or in groups. `TaskBatch` chooses which go next."""
-        unanswered_ids = set(self._unanswered_ids)
-
-        def can_group(message: Message) -> bool:
-            return message.event_id not in unanswered_ids and self._application.can_group(message)
-
-        batch = TaskBatch(messages, unordered, can_group)
+        batch = TaskBatch(messages, unordered, self._application.can_group, self._unanswered_ids)
         deadline = time.monotonic() + _BATCH_SECONDS
 
         while time.monotonic() < deadline and (group := batch.next_group()):
