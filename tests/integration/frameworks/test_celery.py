@@ -13,6 +13,7 @@ from celery import Task, chord, group
 from celery.app.trace import build_tracer
 from celery.exceptions import Ignore, Retry, SoftTimeLimitExceeded
 from sqlalchemy import create_engine, make_url, text
+from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session, sessionmaker
@@ -59,6 +60,7 @@ def check_tasks_in_worker(database, broker, backend, folder):
 
         with Session(engine) as rolled_back:
             delay(rolled_back, double.s(-1) | double.s())
+            rolled_back.rollback()
         options = {"priority": 3, "serializer": "pickle", "compression": "gzip", "time_limit": 60.5}
         described = commit(describe.s({1j}).set(**options))  # its queue does not exist yet
         with (
@@ -110,10 +112,26 @@ def test_delay_needs_no_broker_and_the_task_id_is_the_event_id(app, engine, pill
     assert event.payload[:2] == [[7], {"to": "a@b", "task": 1, "session": 2}]
 
 
+def test_a_task_that_retries_after_a_lost_connection_also_retries_if_delay_notices_it(postgres_url):
+    with installed_engine(postgres_url) as engine, application(engine, UNREACHABLE_BROKER) as app:
+
+        @app.task(bind=True, autoretry_for=(OperationalError,))
+        def place_order(task):
+            with Session(engine) as session, session.begin(), engine.connect() as other:
+                if task.request.retries == 0:
+                    process_id = session.scalar(text("SELECT pg_backend_pid()"))
+                    other.execute(text("SELECT pg_terminate_backend(:id, 30000)"), {"id": process_id})
+                delay(session, app.tasks["double"], 1)
+            return task.request.retries
+
+        assert place_order.apply().get() == 1
+
+
 def test_a_plain_delay_still_goes_to_the_broker(engine, tmp_path):
     with application(engine, "memory://") as app, Session(engine) as session, app.connection() as connection:
         call = app.tasks["double"].s(1).set(queue=tmp_path.name)
         delay(session, call)
+        session.rollback()
         sent = call.delay()
         assert connection.SimpleQueue(tmp_path.name).get_nowait().headers["id"] == sent.id
 

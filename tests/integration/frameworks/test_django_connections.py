@@ -284,6 +284,25 @@ def test_a_connection_that_a_proxy_keeps_open_but_silent_is_replaced(database_ur
     run_script(Project(tmp_path, database_url), REPLACE_A_SILENT_CONNECTION)
 
 
+CONNECT_BEFORE_DJANGO_STARTS = """
+import os
+from unittest.mock import patch
+import django
+from django.db import connection
+from pillarbox.frameworks.django.guards import can_commit_alone
+
+connection.ensure_connection()
+django.setup()
+assert can_commit_alone(connection)
+with patch("os.getpid", return_value=os.getpid() + 1):
+    assert not can_commit_alone(connection)
+"""
+
+
+def test_a_forked_process_recognizes_a_connection_that_was_opened_before_django_started(tmp_path: Path) -> None:
+    Project(tmp_path, f"sqlite:///{tmp_path / 'shop.db'}").run("-c", CONNECT_BEFORE_DJANGO_STARTS)
+
+
 SPOIL_CONNECTIONS = """
 from contextlib import suppress
 from django.db import Error, connection, transaction

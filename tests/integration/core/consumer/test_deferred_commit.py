@@ -236,6 +236,7 @@ def test_changes_of_a_flush_listener_are_written(service: Service) -> None:
 
 
 @on_async_drivers
+@pytest.mark.filterwarnings("ignore:.*never awaited")
 def test_add_that_is_not_awaited_after_a_commit_fails_the_attempt(service: Service) -> None:
     consumer = service.harness.consumer(database=service.sessions)
 

@@ -460,5 +460,6 @@ def test_session_of_a_request_is_not_changed(service: Service) -> None:
     service.consumer(lambda session, event: None)
     with service.sessions() as session:
         save(session, "saved")
-        assert [name for name in vars(session) if "pillarbox" in name or "attach" in name] == []
+        added_attributes = [name for name in vars(session) if "pillarbox" in name or "attach" in name]
+        assert added_attributes == ["_pillarbox_work"]  # Every session has this one, to report discarded events.
         assert not session.connection().dispatch.after_cursor_execute

@@ -198,6 +198,7 @@ def test_unique_violation_in_an_application_table_is_not_a_duplicate_event(engin
 
 
 @on_drivers("sqlite-aiosqlite", "postgres-asyncpg", "postgres-psycopg", "mysql-aiomysql", fixture="async_engine")
+@pytest.mark.filterwarnings("ignore:.*never awaited")
 def test_async_sessions_support_business_keys_and_batches(async_engine: AsyncEngine) -> None:
     name = unique_order_name()
 
@@ -209,10 +210,9 @@ def test_async_sessions_support_business_keys_and_batches(async_engine: AsyncEng
             assert await inbox.once_each(session, [f"{name}-1", name]) == [f"{name}-1", name]
             assert await inbox.once_each(session, [f"{name}-1", f"{name}-2"]) == [f"{name}-2"]
         async with AsyncSession(async_engine) as session:
-            not_awaited = inbox.once_each(session, [f"{name}-3"])
+            inbox.once_each(session, [f"{name}-3"]).close()
             with pytest.raises(NotAwaitedError, match=r"once_each\(\)"):
                 await session.commit()
-            not_awaited.close()
 
     asyncio.run(consume())
 
