@@ -15,6 +15,7 @@ from sqlalchemy.exc import OperationalError
 
 from pillarbox import install
 from pillarbox.cli.app import SECTIONS
+from pillarbox.core.inbox.deduplication_sql import find_applied
 from pillarbox.core.retention.archive import create_archive
 from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.db.dialects import dialect_of
@@ -201,6 +202,26 @@ def test_checking_scattered_events_for_pruning_reads_a_bounded_number_of_rows(en
 
     assert queued_ids == set(ids) - set(sent_ids)
     assert meter.largest["db.queries.event_rows:find_queued_ids"].rows <= MAX_ROWS
+
+
+@pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
+def test_finding_many_inbox_records_reads_a_bounded_number_of_rows_with_outdated_statistics(engine: Engine) -> None:
+    """In the scenario, the number of IDs depends on how many events a consumer finishes under one claim."""
+    with engine.begin() as connection:
+        connection.exec_driver_sql("ALTER TABLE pillarbox_inbox_event SET (autovacuum_enabled = off)")
+        connection.exec_driver_sql("ANALYZE pillarbox_inbox_event")
+        connection.exec_driver_sql(
+            "INSERT INTO pillarbox_inbox_event (consumer, event_id, applied_at)"
+            " SELECT 'billing', CAST(n AS text), now() FROM generate_series(1, 15000) n"
+        )
+    own_engine = create_own_engine(engine.url)
+
+    with count_rows(engine) as meter, own_engine.connect() as connection:
+        applied_ids = find_applied(connection, "billing", [str(number) for number in range(100)])
+    own_engine.dispose()
+
+    assert applied_ids == {str(number) for number in range(1, 100)}
+    assert meter.largest["core.inbox.deduplication_sql:_execute"].rows <= MAX_ROWS
 
 
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
