@@ -17,7 +17,7 @@ def test_consumer_reports_why_it_is_not_ready_then_becomes_ready_and_counts_even
 ) -> None:
     write_consumer_module(cli, shop)
     shop.execute(
-        "INSERT INTO pillarbox_inbox_effect (effect_id, consumer, event_id, step, state, attempts, claim, started_at)"
+        "INSERT INTO pillarbox_inbox_effect (effect_id, consumer, event_id, step, state, attempts, token, started_at)"
         " VALUES ('a', 'stock', 'one', 'charge', 'unknown', 1, '', '2020-01-01 00:00:00')"
     )
     shop.execute("ALTER TABLE pillarbox_inbox_event RENAME TO away")

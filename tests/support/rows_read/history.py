@@ -215,7 +215,7 @@ class History:
             step="'mail'",
             state=f"CASE WHEN n = {SIZE} THEN 'unknown' ELSE 'done' END",
             attempts=1,
-            claim="''",
+            token="''",
             started_at=handled_at,
             finished_at=handled_at,
         )

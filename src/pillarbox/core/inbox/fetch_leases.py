@@ -28,7 +28,7 @@ class LeaseOwner(NamedTuple):
         sql = f"""
             SELECT queue
             FROM pillarbox_inbox_lease
-            WHERE consumer = ? AND claim <> ? AND {clock.is_leased(connection, "leased_until")}
+            WHERE consumer = ? AND token <> ? AND {clock.is_leased(connection, "leased_until")}
         """
         return set(execute(connection, sql, self.consumer, self.token).scalars())
 
@@ -38,7 +38,7 @@ class LeaseOwner(NamedTuple):
             return set(queues)
 
         insert = f"""
-            INSERT INTO pillarbox_inbox_lease (consumer, queue, claim, leased_until, lease_ms)
+            INSERT INTO pillarbox_inbox_lease (consumer, queue, token, leased_until, lease_ms)
             VALUES (?, ?, '', '{NEVER}', 0)
             {dialect_of(connection).on_conflict_ignore("queue")}
         """
@@ -54,16 +54,16 @@ class LeaseOwner(NamedTuple):
     def release(self, connection: Connection, queues: Collection[str]) -> None:
         sql = f"""
             DELETE FROM pillarbox_inbox_lease
-            WHERE consumer = ? AND claim = ? AND queue IN ({placeholders(queues)})
+            WHERE consumer = ? AND token = ? AND queue IN ({placeholders(queues)})
         """
         execute(connection, sql, self.consumer, self.token, *queues)
 
     def _update(self, connection: Connection, queues: Collection[str]) -> int:
         sql = f"""
             UPDATE pillarbox_inbox_lease
-            SET claim = ?, lease_ms = ?, leased_until = {clock.after(connection, str(self.seconds))}
+            SET token = ?, lease_ms = ?, leased_until = {clock.after(connection, str(self.seconds))}
             WHERE consumer = ? AND queue IN ({placeholders(queues)})
-                AND (claim = ? OR NOT {clock.is_leased(connection, "leased_until")})
+                AND (token = ? OR NOT {clock.is_leased(connection, "leased_until")})
         """
         milliseconds = round(self.seconds * 1000)
         return int(execute(connection, sql, self.token, milliseconds, self.consumer, *queues, self.token).rowcount)

@@ -1,6 +1,6 @@
 """Let a consumer's processes take turns at pruning and resume each other's scans, in ``pillarbox_inbox_pruning``.
 
-A claim only avoids wasted work, so it needs no fencing token. Concurrent pruners are safe.
+Taking turns only avoids wasted work, so it needs no fencing token. Concurrent pruners are safe.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from pillarbox.db.dialects import dialect_of
 from pillarbox.db.raw_sql import execute
 from pillarbox.db.schema import sanitize_error
 
-CLAIM_SECONDS: Final = 300.0
+TURN_SECONDS: Final = 300.0
 MAX_PAUSE_SECONDS: Final = 86_400.0
 
 
-def claim_scan(connection: Connection, consumer: str) -> str | None:
-    """Claim the consumer's scan and return its position, or return None if it is not due. This needs no transaction."""
+def start_scan(connection: Connection, consumer: str) -> str | None:
+    """Take a turn at the consumer's scan and return its position, or None if it is not due. Needs no transaction."""
     now = clock.now(connection)
     select_position = "SELECT after_event_id FROM pillarbox_inbox_pruning WHERE consumer = ?"
     position = execute(connection, select_position, consumer).scalar()
@@ -31,11 +31,11 @@ def claim_scan(connection: Connection, consumer: str) -> str | None:
 
     clock_was_set_back = f"due_at > {clock.after(connection, str(2 * MAX_PAUSE_SECONDS))}"
     sql = (
-        f"UPDATE pillarbox_inbox_pruning SET due_at = {clock.after(connection, str(CLAIM_SECONDS))}"
+        f"UPDATE pillarbox_inbox_pruning SET due_at = {clock.after(connection, str(TURN_SECONDS))}"
         f" WHERE consumer = ? AND (due_at <= {now} OR {clock_was_set_back})"
     )
-    claimed_rows = execute(connection, sql, consumer).rowcount
-    if not claimed_rows:
+    updated_rows = execute(connection, sql, consumer).rowcount
+    if not updated_rows:
         return None
     return position or ""
 

@@ -76,7 +76,7 @@ def resolve(connection: Connection, effect_id: str, decision: Decision, *, start
         effect_id,
         effect.state,
         decision.kind,
-        claim=secrets.token_hex(16),  # A new token stops the earlier attempt from marking the effect as failed.
+        token=secrets.token_hex(16),  # A new token stops the earlier attempt from marking the effect as failed.
         answer=decision.answer if decision.kind == "done" else None,
         refusal=decision.reason if decision.kind == "refused" else None,
         by=decision.by,

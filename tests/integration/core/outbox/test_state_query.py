@@ -66,11 +66,11 @@ def test_each_state_is_shown_with_its_details(database_url: str) -> None:
             )
             change("UPDATE pillarbox_ready SET attempts = 2 WHERE {where}", "processing")
             in_flight_id = "(SELECT id FROM pillarbox_event WHERE event_type = 'processing')"
-            claim = (
+            acquire = (
                 f"UPDATE pillarbox_partition SET owner = 'relay-1', leased_until = {future},"
                 f" in_flight_max_id = {in_flight_id}"
             )
-            connection.execute(text(claim))
+            connection.execute(text(acquire))
             for state, due in parked.items():
                 change(park.replace("{state}", state.upper()).replace("{due}", due), state)
             change(receipt, "sent")

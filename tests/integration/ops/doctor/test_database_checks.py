@@ -175,7 +175,7 @@ def test_operational_problems_are_detected(doctor: DoctorHarness) -> None:
     with doctor.engine.begin() as connection:
         insert_record(connection, "stock", "one")
     effect = (
-        "INSERT INTO pillarbox_inbox_effect (effect_id, consumer, event_id, step, state, attempts, claim, started_at)"
+        "INSERT INTO pillarbox_inbox_effect (effect_id, consumer, event_id, step, state, attempts, token, started_at)"
         f" VALUES ('a', 'stock', 'one', 'charge', 'unknown', 1, '', {LONG_AGO})"
     )
     for check, statement in {

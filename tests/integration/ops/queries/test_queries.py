@@ -148,7 +148,7 @@ def test_reconcile_pages_through_the_inbox_and_custom_queries_cannot_write(
     now = transactions.read(clock.now)
     outbox.run(
         f"INSERT INTO pillarbox_inbox_event SELECT 'stock', event_id, {now} FROM pillarbox_event WHERE id > {ids[4]}",
-        "INSERT INTO pillarbox_inbox_effect (effect_id, consumer, event_id, step, state, attempts, claim, started_at)"
+        "INSERT INTO pillarbox_inbox_effect (effect_id, consumer, event_id, step, state, attempts, token, started_at)"
         f" SELECT event_id, 'stock', event_id, 'pay', 'unknown', 1, '', {now} FROM pillarbox_event"
         f" WHERE id <= {ids[4]}",
     )
