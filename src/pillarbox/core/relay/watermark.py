@@ -63,7 +63,7 @@ class WatermarkTracker:
 
     def propose(self, candidates: Mapping[int, int], now: float) -> None:
         """Start tracking these row IDs, keyed by partition. Do nothing if earlier candidates are still waiting."""
-        if not self._candidates and candidates:
+        if not self._candidates:
             self._candidates = dict(candidates)
             self._blocking_transactions = None
             self._proposed_at = now
