@@ -120,6 +120,62 @@ def test_event_that_needs_its_own_transaction_ends_the_batch_for_its_key() -> No
         scheduler.finish(expected)
 
 
+def test_batch_does_not_pass_an_event_that_waits_for_another_step() -> None:
+    scheduler, jobs = scheduler_of("a", "a", "a")
+    scheduler.change_step(jobs[1], Step.PARK)
+
+    assert scheduler.take(0, 10, Step.PARK) == []
+    assert scheduler.take(0, 10) == [jobs[0]]
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+def test_key_waits_until_each_event_of_its_batch_has_ended(is_finished: bool) -> None:
+    scheduler, (first, second, _) = scheduler_of("a", "a", "a")
+    scheduler.take(0, 2)
+
+    if is_finished:
+        scheduler.finish(first)
+    else:
+        scheduler.requeue(first)
+    add(scheduler, message("a"))
+    assert scheduler.take(0, 1) == []
+
+    scheduler.requeue(second)
+    assert scheduler.take(0, 1) == [second if is_finished else first]
+
+
+# Jobs for the parking worker
+
+
+def test_no_worker_gets_a_job_or_a_key_that_the_parking_worker_has() -> None:
+    scheduler, (first, _, other) = scheduler_of("a", "a", "b")
+    scheduler.take_job(first)
+    assert scheduler.take(0, 10) == [other]
+
+
+@pytest.mark.parametrize("obstacle", ["size", "limit", "in progress"])
+def test_following_jobs_are_taken_without_a_gap(obstacle: str) -> None:
+    scheduler, jobs = scheduler_of(*"aaaaa")
+    scheduler.take(0, 2)
+    if obstacle == "size":
+        jobs[3].size = MAX_BYTES
+    if obstacle == "in progress":
+        scheduler.take_job(jobs[3])
+
+    following = scheduler.take_following(jobs[1], max_size=MAX_BYTES - 1, limit=1 if obstacle == "limit" else inf)
+
+    assert following == [jobs[2]]
+
+
+def test_postponed_job_keeps_its_due_time_when_its_step_changes() -> None:
+    scheduler, (job,) = scheduler_of("a")
+    scheduler.requeue(*scheduler.take(0, 1), until(10.0))
+
+    scheduler.change_step(job, Step.PARK)
+
+    assert [scheduler.take(now, 1, Step.PARK) for now in (9.0, 10.0)] == [[], [job]]
+
+
 # Revoked messages
 
 
@@ -141,6 +197,27 @@ def test_key_is_unblocked_when_its_waiting_event_is_revoked() -> None:
     scheduler.requeue(*scheduler.take(0, 1), until(100.0))
     assert scheduler.remove_revoked(lambda incoming: incoming.position == 1) == 1
     assert scheduler.take(0, 1) == [second]
+
+
+def test_revoking_a_message_does_not_start_a_key_twice() -> None:
+    scheduler, jobs = scheduler_of("a", "a", "b", "b", "c")
+    scheduler.take(0, 1)
+
+    scheduler.remove_revoked(lambda incoming: incoming.key != "c")
+
+    assert [scheduler.take(0, 1) for _ in range(2)] == [[jobs[2]], []]
+
+
+def test_closed_source_leaves_nothing_to_acknowledge_or_to_run_again() -> None:
+    scheduler, (finished, running) = scheduler_of("a", "b")
+    scheduler.take(0, 2)
+    scheduler.finish(finished)
+
+    scheduler.revoke_all()
+    scheduler.requeue(running)
+    scheduler.remove_revoked(lambda _: True)
+
+    assert (scheduler.finished, scheduler.take(0, 1)) == ([], [])
 
 
 # Property-based tests
