@@ -217,6 +217,95 @@ def test_stop_sending_withholds_unsent_messages_and_waits_for_those_in_flight() 
     assert queue.next_message() is None
 
 
+@pytest.mark.parametrize("begins_after_the_failure", [False, True])
+def test_key_stays_withheld_until_each_batch_that_withholds_it_has_finished(begins_after_the_failure: bool) -> None:
+    queue = SendQueue()
+    first, second, third = (QueuedBatch(messages(TOPIC, count, keys=2)) for count in (2, 2, 1))
+    queue.begin(first)
+    bad, good = sent(queue)
+    if begins_after_the_failure:
+        queue.fail(bad, Rejected("no"))
+        queue.begin(second)
+    else:
+        queue.begin(second)
+        queue.fail(bad, Rejected("no"))
+    queue.confirm(good, Confirmed())
+    assert (first.done.is_set(), second.done.is_set()) == (True, False)
+
+    queue.begin(third)
+
+    assert isinstance(third.outcomes[0], Withheld)
+    assert not third.done.is_set(), "batches finish in the order in which they began"
+
+
+def test_key_that_failed_in_a_later_batch_is_withheld_in_the_next_one() -> None:
+    queue = SendQueue()
+    other_key, key = messages(TOPIC, 2)
+    queue.begin(QueuedBatch([other_key]))
+    queue.begin(QueuedBatch([key]))
+    _, bad = sent(queue)
+    queue.fail(bad, Rejected("no"))
+
+    queue.begin(QueuedBatch([key]))
+
+    assert sent(queue) == []
+
+
+@pytest.mark.parametrize("late_response", ["confirm", "fail"])
+def test_late_response_does_not_affect_the_next_attempt_of_its_key(late_response: str) -> None:
+    queue = SendQueue()
+    first, second = (QueuedBatch(messages(TOPIC, 2, keys=1)) for _ in range(2))
+    queue.begin(first)
+    (timed_out,) = sent(queue)
+    queue.fail(timed_out, Unknown("no response"))
+    queue.begin(second)
+    (repeated,) = sent(queue)
+
+    if late_response == "confirm":
+        queue.confirm(timed_out, Confirmed())
+    else:
+        queue.fail(timed_out, Rejected("no"))
+    assert sent(queue) == []
+    assert isinstance(first.outcomes[0], Unknown)
+
+    queue.confirm(repeated, Confirmed())
+    assert sent(queue) == [QueuedMessage(second, 1)]
+
+
+def test_batch_that_stops_sending_withholds_its_key_only_in_the_later_batches() -> None:
+    queue = SendQueue()
+    batches = [QueuedBatch(messages(TOPIC, 2, keys=1)) for _ in range(3)]
+    for batch in batches:
+        queue.begin(batch)
+
+    queue.stop_sending(batches[1])
+    while (queued := queue.next_message()) is not None:
+        queue.confirm(queued, Confirmed())
+
+    assert [set(map(type, batch.outcomes)) for batch in batches] == [{Confirmed}, {Withheld}, {Withheld}]
+
+
+def test_ready_message_is_not_sent_after_its_batch_has_stopped_sending() -> None:
+    queue, batch = SendQueue(), QueuedBatch(messages(TOPIC, 3, keys=2))
+    queue.begin(batch)
+
+    queue.stop_sending(batch)
+
+    assert sent(queue) == []
+    assert batch.done.is_set()
+
+
+def test_unordered_messages_neither_wait_nor_withhold_others() -> None:
+    queue, batch = SendQueue(), QueuedBatch(messages(TOPIC, 4, keys=1), unordered=[0, 2])
+    queue.begin(batch)
+    unordered, ordered, _ = sent(queue)
+
+    queue.fail(unordered, Rejected("no"))
+    queue.confirm(ordered, Confirmed())
+
+    assert sent(queue) == [QueuedMessage(batch, 3)]
+
+
 def test_fail_remaining_fails_the_first_message_of_each_key_and_withholds_the_rest() -> None:
     queue, batch = SendQueue(), QueuedBatch(messages(TOPIC, 6, keys=3))
     queue.begin(batch)

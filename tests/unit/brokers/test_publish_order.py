@@ -2,13 +2,17 @@
 
 from collections import Counter
 
+import pytest
+
 from pillarbox.brokers.kafka.client import PRIMED_SECONDS, PrimedPartitions
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.brokers.ordering import BlockedKeys, ChainedBatch, MessageBatch
+from pillarbox.brokers.ordering import OUT_OF_TIME, BlockedKeys, ChainedBatch, MessageBatch, publish_one_by_one
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
+from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher_harness import message, messages
+from tests.support.deadlines import FOREVER
 
 TOPIC, OTHER_TOPIC = Topic("there"), Topic("elsewhere")
 
@@ -29,6 +33,48 @@ def test_blocked_key_names_its_first_unconfirmed_message() -> None:
     blocked.block(None, second)
     assert blocked.keys() == {("there", "k-0")}
     assert first.event_id in blocked["there", "k-0"].reason
+
+
+# One message at a time ----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "failure", [Rejected("no"), Unavailable("down"), Unknown("late"), Withheld("no room")], ids=repr
+)
+def test_one_by_one_sends_nothing_behind_an_unconfirmed_message_of_the_same_key(failure: Outcome) -> None:
+    batch = [message(TOPIC, key=key) for key in "aabaaa"]
+    batch.append(message(OTHER_TOPIC, key="a"))
+    sent: list[int] = []
+
+    def send(outgoing: Message) -> Outcome:
+        sent.append(batch.index(outgoing))
+        return failure if outgoing is batch[1] else Confirmed()
+
+    outcomes = publish_one_by_one(batch, unordered=[4], send=send, seconds=FOREVER)
+
+    assert sent == [0, 1, 2, 4, 6]
+    assert list(map(type, outcomes)) == [Confirmed, type(failure), Confirmed, Withheld, Confirmed, Withheld, Confirmed]
+
+
+@pytest.mark.parametrize(
+    ("cause", "is_outage"),
+    [(ConnectionResetError(), False), (ConnectionRefusedError(), True), (BrokerUnavailableError("Down."), True)],
+)
+def test_one_by_one_keeps_the_earlier_outcomes_after_an_exception(cause: Exception, is_outage: bool) -> None:
+    def send(outgoing: Message) -> Outcome:
+        if outgoing.payload == b"1":
+            raise RuntimeError from cause
+        return Confirmed()
+
+    outcomes = publish_one_by_one(messages(TOPIC, 4), unordered=(), send=send, seconds=FOREVER)
+
+    assert list(map(type, outcomes)) == [Confirmed, Unknown, Unavailable, Unavailable]
+    assert outcomes[1].certain == is_outage
+
+
+def test_one_by_one_sends_nothing_after_its_time() -> None:
+    outcomes = publish_one_by_one(messages(TOPIC, 2), unordered=(), send=lambda _: Confirmed(), seconds=0)
+    assert outcomes == [OUT_OF_TIME] * 2
 
 
 # RabbitMQ's batch ---------------------------------------------------------------------------------------------------
@@ -56,6 +102,36 @@ def test_failure_withholds_the_later_messages_of_its_key() -> None:
     waits = [outcome.reason for outcome in batch.results() if isinstance(outcome, Withheld)]
     assert [sent[index].event_id in reason for index, reason in zip((1, 2, 3), waits, strict=True)] == [True] * 3
     assert batch.done.is_set()
+
+
+def test_each_failed_message_withholds_its_whole_key_even_if_a_confirm_follows() -> None:
+    batch = ChainedBatch(messages(TOPIC, 8, keys=2))
+    batch.ready()
+
+    batch.fail([0, 1], Unknown("late"))
+
+    assert batch.confirm([0, 1], Confirmed()) == []
+    assert list(map(type, batch.outcomes)) == [Unknown] * 2 + [Withheld] * 6
+    assert batch.done.is_set()
+
+
+def test_batch_that_stops_sending_waits_only_for_the_messages_in_flight() -> None:
+    batch = ChainedBatch(messages(TOPIC, 6, keys=2))
+    batch.ready()
+
+    batch.stop_sending(OUT_OF_TIME)
+    assert batch.outcomes == [None] * 2 + [OUT_OF_TIME] * 4
+
+    assert batch.confirm([0], Confirmed()) == []
+    assert not batch.done.is_set()
+    assert batch.confirm([1], Confirmed()) == []
+    assert batch.done.is_set()
+
+
+def test_key_has_one_chain_for_each_destination() -> None:
+    batch = ChainedBatch([message(topic, key="a") for topic in (TOPIC, OTHER_TOPIC) * 2])
+    assert batch.ready() == {"there": [0], "elsewhere": [1]}
+    assert batch.confirm([1], Confirmed()) == [3]
 
 
 def test_messages_without_a_key_are_all_ready() -> None:
