@@ -3,6 +3,7 @@
 import pytest
 
 from pillarbox.core.relay import crash_recovery
+from tests.support.relay.parts import RelayParts
 
 
 @pytest.fixture(autouse=True)
@@ -14,3 +15,8 @@ def short_crash_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
     """
     monkeypatch.setattr(crash_recovery, "WARMUP_FRACTION", 0.01)
     monkeypatch.setattr(crash_recovery, "BLAME_WINDOW_FRACTION", 1.0)
+
+
+@pytest.fixture
+def relay() -> RelayParts:
+    return RelayParts()

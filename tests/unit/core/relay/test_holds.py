@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 import tracemalloc
 
+import pytest
+
 from pillarbox.core.relay.partitions import Holds
 from pillarbox.core.relay.store import EVERY_KEY, Hold, OrderingKey
 
@@ -97,3 +99,32 @@ def test_each_key_that_will_be_retried_counts_once_for_its_destination() -> None
     assert holds.counts == {DESTINATION_HASH: 3}
     holds.put(dead_hold(3), 0.0)
     assert holds.counts == {DESTINATION_HASH: 2}
+
+
+@pytest.mark.parametrize("mode", ["dead", "backoff", "outage", "drain"])
+def test_removing_a_hold_leaves_those_of_other_keys_and_destinations(mode: str) -> None:
+    removed, *others = (
+        backoff_hold(key_hash, 1.0, destination_hash)._replace(mode=mode)
+        for key_hash, destination_hash in [(1, 10), (2, 10), (1, 20), (EVERY_KEY, 30)]
+    )
+    holds = Holds([removed, *others], 0.0)
+
+    while others:
+        holds.remove(removed.ordering_key)
+        assert holds
+        assert holds.blocking(removed.ordering_key) is None
+        assert all(holds.blocking(hold.ordering_key) for hold in others)
+        removed = others.pop(0)
+
+
+def test_hold_that_becomes_dead_is_no_longer_due() -> None:
+    """Otherwise the events behind the dead letter would be published."""
+    holds = Holds([backoff_hold(1, 1.0)], 0.0)
+    holds.put(dead_hold(1), 1.0)
+    assert holds.due(9.0, 10) == []
+
+
+def test_hold_that_was_stored_twice_is_due_once() -> None:
+    """Otherwise one batch would contain its events twice."""
+    hold = backoff_hold(1, 0.0)._replace(mode="drain")
+    assert Holds([hold, hold], 0.0).due(1.0, 10) == [hold]

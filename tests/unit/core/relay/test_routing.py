@@ -61,19 +61,42 @@ def test_a_task_in_the_batch_does_not_change_which_events_are_ordered() -> None:
     assert publish(batch, unordered=[0, 1, 4]) == [Confirmed, Confirmed, Rejected, Withheld, Confirmed]
 
 
-def test_events_beside_tasks_wait_until_the_guard_has_accepted_their_broker() -> None:
+def test_unordered_event_is_not_withheld_in_an_outbox_without_tasks() -> None:
+    batch = [event("b", b"refused"), event("b"), event("b")]
+    assert publish(batch, unordered=[2]) == [Rejected, Withheld, Confirmed]
+
+
+def test_each_task_goes_to_its_own_application_and_waits_if_the_relay_lacks_it() -> None:
+    class Refusing(Shop):
+        @contextmanager
+        def connect(self, timeout: float) -> Iterator[Send]:
+            yield lambda group: [REFUSED] * len(group)
+
+    applications = {"celery:shop": Shop(), "celery:billing": Refusing()}
+    guard = BrokerGuard(None, None, dict.fromkeys(applications, Shop.identity), interval=1)
+    batch = [task()._replace(destination=f"celery:{name}/mail") for name in ("shop", "billing", "other", "shop")]
+
+    with closing(Router(None, applications, guard, RelaySettings())) as router:
+        first, refused, missing, last = router.publish(batch)
+
+    assert (first, refused, last) == (Confirmed(), REFUSED, Confirmed())
+    assert (type(missing), missing.scope, missing.cause) == (Rejected, "destination", "no-broker")
+
+
+@pytest.mark.parametrize("task_count", [0, 1])
+def test_events_wait_until_the_guard_has_accepted_their_broker(task_count: int) -> None:
     events = MemoryPublisher()
     guard = BrokerGuard(None, events, {Shop.name: Shop.identity}, interval=1)
-    batch = [task(), event("a")]
+    batch = [task()] * task_count + [event("a")]
 
     with closing(Router(events, {Shop.name: Shop()}, guard, RelaySettings())) as router:
         router.open()
         guard.accepts_event_broker = False  # The relay has just connected, and has not read the outbox's record yet.
-        assert list(map(type, router.publish(batch))) == [Confirmed, Withheld]
+        assert list(map(type, router.publish(batch))) == [Confirmed] * task_count + [Withheld]
         assert events.arrived == []
 
         guard.accepts_event_broker = True
-        assert list(map(type, router.publish(batch))) == [Confirmed, Confirmed]
+        assert list(map(type, router.publish(batch))) == [Confirmed] * len(batch)
 
 
 @contextmanager
