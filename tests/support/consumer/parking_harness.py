@@ -90,10 +90,13 @@ class ParkingHarness:
         self.inbox.close()
         self.callback_inbox.close()
 
-    def receive(self, *event_ids: str, source: str = "orders", is_ordered: bool = True) -> None:
+    def receive(
+        self, *event_ids: str, source: str = "orders", is_ordered: bool = True, claim_first: bool = False
+    ) -> None:
         for event_id in event_ids:
             key = event_id[0] if is_ordered else None
-            self.queue.put([IncomingMessage(source, {"id": event_id}, b"", key, None, redelivered=False)])
+            message = IncomingMessage(source, {"id": event_id}, b"", key, None, redelivered=False)
+            self.queue.put([message], claim_first=claim_first)
 
     def start(self) -> list[str]:
         """Start all handlers that may run, and return the sorted IDs of their events."""

@@ -127,6 +127,15 @@ def test_event_that_occurs_twice_in_one_call_keeps_its_first_position(process: P
     assert process.read_holds() == {KEY: ("abc", "due")}
 
 
+def test_copy_of_an_event_from_another_source_leaves_no_hold(connection: Connection, process: Process) -> None:
+    """No replay or discard could end that hold, so the later events of its key would wait forever."""
+    copies = [new_event("a", DEAD, key) for key in (KEY, OTHER_KEY, THIRD_KEY)]
+
+    parking.park(connection, "stock", [*copies, new_event("b", key=THIRD_KEY)])
+
+    assert process.read_holds() == {KEY: ("a", "stopped"), THIRD_KEY: ("b", "due")}
+
+
 def test_event_with_an_unfinished_record_is_stored_but_not_claimed(connection: Connection, process: Process) -> None:
     start_records(connection, "stock", "a")
 

@@ -294,6 +294,31 @@ def test_only_one_copy_of_an_unordered_event_starts(create_process: CreateProces
     assert (process.start(), process.acknowledged()) == (["a1"], ["a1", "a1"])
 
 
+def test_event_that_arrives_from_two_sources_at_once_starts_once(create_process: CreateProcess) -> None:
+    process = create_process(atomic=False)
+    process.receive("a1")
+    process.receive("a1", source="audit")
+
+    process.work()
+
+    assert (process.start(), process.acknowledged()) == (["a1"], ["a1", "a1"])
+    assert [hold.source for hold in process.holds()] == ["orders"]
+
+
+def test_event_that_is_parked_without_a_claim_is_not_claimed_for_its_copy_from_another_source(
+    create_process: CreateProcess,
+) -> None:
+    process = create_process()
+    process.receive("a1")
+    process.end("a1", Park(DEAD))
+    process.receive("a1", source="audit", claim_first=True)
+
+    process.work()
+
+    assert (process.start(), process.parked()) == ([], ["a1 DEAD 1"])
+    assert [(hold.source, hold.due_at) for hold in process.holds()] == [("orders", None)]
+
+
 @each_error
 @each_point
 @pytest.mark.parametrize("event_ids", [["a1"], ["a1", "b1"]], ids=["alone", "together"])
