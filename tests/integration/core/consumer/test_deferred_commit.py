@@ -176,6 +176,7 @@ def test_rollback_after_a_write_in_a_stored_function_fails_the_attempt(service: 
     def work(session: Session, event: Received[Thing]) -> None:
         save(session, "saved")
         session.execute(text("SELECT write_note()"))
+        session.execute(text("SELECT lower('A')"))
         session.rollback()
 
     assert "PB-043" in run_until_dead(service, work)
