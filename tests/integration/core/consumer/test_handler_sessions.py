@@ -294,6 +294,13 @@ def test_overridden_commit_runs_for_a_handler_that_does_not_commit(service: Serv
     assert service.harness.notes() == ["written", "audit"]
 
 
+@on_async_drivers
+def test_overridden_commit_of_the_sync_session_class_runs_for_an_async_handler(service: Service) -> None:
+    service.sessions.configure(sync_session_class=AuditedSession)
+    service.consume(service.consumer(lambda session, event: write_effect(session, event.id, "written")))
+    assert service.harness.notes() == ["written", "audit"]
+
+
 @on_sync_drivers
 def test_once_calls_an_overridden_commit_except_for_a_duplicate(service: Service) -> None:
     handler, audited = OnceHandler(Inbox(unique("tasks")), save), list[bool]()

@@ -43,7 +43,7 @@ LEVELS = {
     "PostgreSQL SERIALIZABLE": ("postgres", "SERIALIZABLE"),
     "MySQL": ("mysql", None),
     "MySQL SERIALIZABLE": ("mysql", "SERIALIZABLE"),
-    "MariaDB": ("mariadb", None),
+    "MariaDB": ("mariadb", "READ COMMITTED"),
     "MariaDB REPEATABLE READ": ("mariadb", "REPEATABLE READ"),
 }
 at_each_level = pytest.mark.parametrize(("database", "level"), LEVELS.values(), ids=LEVELS, indirect=["database"])

@@ -126,7 +126,9 @@ def test_guard_protects_each_later_transaction_of_its_connection(connection: Con
     connection.commit()
 
     transaction = connection.begin()
-    with pytest.raises(HandlerEndedTransactionError, match="tried to commit"), guard.protect("second"):
+    with guard.protect("second"):
+        connection.commit()
+    with pytest.raises(HandlerEndedTransactionError, match="tried to commit"), guard.protect("third"):
         transaction.commit()
 
     assert guard.left_open
