@@ -63,6 +63,8 @@ class Combination:
 
 
 STRATEGIES: dict[str, Callable[[Combination], set[str]]] = {
+    # For quick tests of code that differs between drivers, or has its own SQL for each case on each database.
+    "each_combination": lambda run: {run.id},
     # For behavior that differs between database versions.
     "each_case_and_database": lambda run: {run.case, run.database},
     # For SQL that differs between databases. The cases take turns, and a test with a single case runs on both.
