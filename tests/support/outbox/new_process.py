@@ -16,11 +16,11 @@ import pytest
 from sqlalchemy import Connection, Engine, StaticPool, create_engine, event, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
-from sqlalchemy.orm import sessionmaker
+from sqlalchemy.orm import Session, sessionmaker
 
 from pillarbox import Outbox, Pillarbox, install
 from pillarbox.errors import UsedAfterForkError
-from tests.support.outbox.shop import insert_order, open_engine, order_created
+from tests.support.outbox.shop import count_events, insert_order, open_engine, order_created
 
 
 def run_in_child(work: Callable[[], object], fork: Callable[[], int] = os.fork) -> None:
@@ -48,12 +48,14 @@ def commit_order(engine: Engine, name: str) -> None:
 def fork_with_an_idle_connection(url: str, name: str) -> None:
     """The parent keeps its connection, and no child sends anything on it."""
     engine = create_engine(url, pool_pre_ping=True)
-    with engine.begin() as connection:
-        connection.execute(text("CREATE TEMPORARY TABLE only_on_this_connection (n int)"))
+    with engine.begin() as first, engine.begin() as second:
+        for connection in (first, second):
+            connection.execute(text("CREATE TEMPORARY TABLE only_on_this_connection (n int)"))
 
     def work() -> None:
         vars(engine.dialect)["do_ping"] = lambda _: pytest.fail("pinged the parent's connection")
-        commit_order(engine, name)
+        with engine.connect():
+            commit_order(engine, name)
 
     run_in_child(work)
     run_in_child(work)
@@ -99,6 +101,32 @@ def fork_inside_a_transaction(url: str, name: str) -> None:
         connection.commit()
 
 
+def fork_after_an_add(url: str, name: str) -> None:
+    outbox = Outbox()
+    session = Session(create_engine(url))
+    outbox.add(session, order_created(name), to="orders")
+
+    def work() -> None:
+        with pytest.raises(UsedAfterForkError):
+            outbox.add(session, order_created(name), to="orders")
+
+    run_in_child(work)
+    with pytest.raises(DBAPIError):
+        session.commit()
+
+
+def fork_with_a_connection_from_before_the_import(url: str, name: str) -> None:
+    connection = create_engine(url).connect()
+    connection.info.clear()  # Pillarbox has seen nothing of such a connection.
+    insert_order(connection, name)
+
+    def work() -> None:
+        with pytest.raises(UsedAfterForkError):
+            place_order(connection, name)
+
+    run_in_child(work)
+
+
 def fork_inside_a_plain_transaction(url: str, name: str) -> None:
     connection = create_engine(url).connect()
     insert_order(connection, name)
@@ -133,6 +161,22 @@ def fork_with_sqlite(url: str, name: str) -> None:
     run_in_child(work)
     run_in_child(work_after_dispose)
     commit_order(engine, name)
+
+
+def fork_inside_an_sqlite_transaction(url: str, name: str) -> None:
+    engine = create_engine(f"{url}.without-wal")  # The child could delete the parent's rollback journal.
+    install(engine)
+    connection = engine.connect()
+    add = partial(Outbox().add, connection, order_created(name), to="orders")
+    add()
+
+    def work() -> None:
+        with pytest.raises(UsedAfterForkError):
+            add()
+
+    run_in_child(work)
+    connection.commit()
+    assert count_events(engine, name) == 1
 
 
 def add_while_a_request_is_in_a_listener(url: str, name: str) -> None:

@@ -26,6 +26,7 @@ from tests.support.outbox.shop import (
     count_events,
     count_orders,
     insert_order,
+    on_drivers,
     order_created,
     unique_order_name,
     with_driver,
@@ -199,21 +200,113 @@ def test_an_add_that_was_awaited_and_failed_is_not_pending(async_engine: AsyncEn
     run(async_engine, scenario)
 
 
+@pytest.mark.parametrize("open_caller", [open_session, open_connection])
 @pytest.mark.filterwarnings("ignore:.*(PB-032|never awaited)")
-def test_a_rollback_clears_an_unawaited_add(async_engine: AsyncEngine, reader: Engine) -> None:
+def test_a_rollback_clears_an_unawaited_add(async_engine: AsyncEngine, reader: Engine, open_caller: Caller) -> None:
     outbox = AsyncOutbox(async_engine)
     name = unique_order_name()
 
     async def scenario() -> None:
-        async with AsyncSession(async_engine) as session:
-            await session.begin()
-            outbox.add(session, order_created(name), to="orders")
-            await session.rollback()
-            await outbox.add(session, order_created(name), to="orders")
-            await session.commit()
+        async with open_caller(async_engine) as caller:
+            await caller.begin()
+            outbox.add(caller, order_created(name), to="orders")
+            await caller.rollback()
+            await outbox.add(caller, order_created(name), to="orders")
+            await caller.commit()
 
     run(async_engine, scenario)
     assert count_events(reader, name) == 1
+
+
+def add(caller: Any) -> Any:
+    return AsyncOutbox().add(caller, order_created("unused"), to="orders")
+
+
+async def forget_one_of_two_calls(caller: Any) -> None:
+    add(caller)
+    await add(caller)
+
+
+async def forget_a_call_beside_a_task(caller: Any) -> None:
+    add(caller)
+    await asyncio.create_task(add(caller))
+
+
+async def forget_a_call_in_a_released_savepoint(caller: Any) -> None:
+    async with caller.begin_nested():
+        add(caller)
+
+
+async def forget_a_call_before_a_savepoint_that_rolls_back(caller: Any) -> None:
+    add(caller)
+    savepoint = await caller.begin_nested()
+    await savepoint.rollback()
+
+
+async def forget_a_call_in_the_second_transaction(caller: Any) -> None:
+    await add(caller)
+    await caller.commit()
+    add(caller)
+
+
+async def forget_a_call_and_await_one_from_before_a_rollback(caller: Any) -> None:
+    earlier = add(caller)
+    await caller.rollback()
+    add(caller)
+    await earlier
+
+
+@on_drivers("sqlite-aiosqlite", fixture="async_engine")
+@pytest.mark.parametrize("open_caller", [open_session, open_connection])
+@pytest.mark.parametrize(
+    "program",
+    [
+        forget_one_of_two_calls,
+        forget_a_call_beside_a_task,
+        forget_a_call_in_a_released_savepoint,
+        forget_a_call_before_a_savepoint_that_rolls_back,
+        forget_a_call_in_the_second_transaction,
+        forget_a_call_and_await_one_from_before_a_rollback,
+    ],
+)
+@pytest.mark.filterwarnings("ignore:.*(PB-032|never awaited)")
+def test_no_later_step_hides_an_unawaited_add(
+    async_engine: AsyncEngine, reader: Engine, open_caller: Caller, program: Callable[[Any], Awaitable[None]]
+) -> None:
+    name = unique_order_name()
+
+    async def scenario() -> None:
+        async with open_caller(async_engine) as caller:
+            await caller.begin()
+            await program(caller)
+            await save(caller, name)
+            with pytest.raises(NotAwaitedError, match=r"1 call\(s\)"):
+                await caller.commit()
+
+    run(async_engine, scenario)
+    assert count_orders(reader, name) == 0
+
+
+@on_drivers("mysql-asyncmy", fixture="async_engine")
+@pytest.mark.filterwarnings("ignore:.*(PB-032|never awaited)")
+def test_an_unawaited_add_fails_a_two_phase_commit_but_not_the_next_one(
+    async_engine: AsyncEngine, reader: Engine
+) -> None:
+    name = unique_order_name()
+
+    async def scenario() -> None:
+        async with async_engine.connect() as connection, AsyncSession(connection, twophase=True) as session:
+            await save(session, name)
+            add(connection)
+            with pytest.raises(NotAwaitedError):
+                await session.commit()
+
+            await session.rollback()
+            await save(session, name)
+            await session.commit()
+
+    run(async_engine, scenario)
+    assert count_orders(reader, name) == 1
 
 
 def test_a_sync_async_mismatch_names_the_class_to_use(async_engine: AsyncEngine) -> None:

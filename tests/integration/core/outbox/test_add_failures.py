@@ -195,13 +195,14 @@ def simulate_full_disk(connection: Connection) -> None:
 
 
 @on_drivers("mysql-pymysql", "sqlite-pysqlite")
+@pytest.mark.matrix("each_combination")
 def test_the_transaction_stays_usable_if_the_first_statement_of_add_fails(engine: Engine) -> None:
     outbox, name, kept = Outbox(engine), unique_order_name(), unique_order_name()
     with Session(engine) as session, session.begin():
         queued = outbox.add(session, order_created(name), to="orders")
     with Session(engine) as session, session.begin():
         with pytest.raises(InvalidEventError):
-            outbox.add(session, order_created(kept, id=queued.id), to="orders")
+            outbox.add(session, order_created(kept, id=queued.id), to=["orders", "audit"])
         session.add(Order(name=kept))
         outbox.add(session, order_created(kept), to="orders")
     assert (count_orders(engine, kept), count_events(engine, kept)) == (1, 1)

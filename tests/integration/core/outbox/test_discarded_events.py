@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
@@ -95,6 +96,21 @@ def add_before_a_savepoint_that_rolls_back(session: Session) -> str:
     return event_id
 
 
+def add_in_a_savepoint_whose_inner_savepoints_roll_back(session: Session) -> str:
+    with session.begin_nested():
+        event_id = add(session)
+        for _ in range(2):
+            with suppress(RequestFailedError), session.begin_nested():
+                add(session)
+                raise RequestFailedError
+    return event_id
+
+
+def add_a_scheduled_event(session: Session) -> str:
+    due = datetime(2100, 1, 1, tzinfo=UTC)
+    return str(Outbox().add(session, order_created("unused"), to=["orders", "audit"], available_at=due).id)
+
+
 LOSING_PROGRAMS = [
     add_after_the_commit,
     add_after_the_commit_and_a_read,
@@ -103,6 +119,8 @@ LOSING_PROGRAMS = [
     add_in_a_released_savepoint,
     add_in_an_open_savepoint,
     add_before_a_savepoint_that_rolls_back,
+    add_in_a_savepoint_whose_inner_savepoints_roll_back,
+    add_a_scheduled_event,
 ]
 
 
@@ -255,7 +273,8 @@ def test_a_correct_program_causes_no_report(
 @ON_SQLITE
 def test_a_report_of_a_thousand_events_still_has_its_remedy(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
     with Session(engine) as session:
-        Outbox().add_all(session, [order_created("unused")] * 1000, to="orders")
+        add(session)
+        Outbox().add_all(session, [order_created("unused")] * 999, to="orders")
 
     (error,) = list_errors(caplog)
     assert "1000 event(s)" in error

@@ -52,6 +52,16 @@ def test_nobody_can_commit_a_refused_transaction_and_the_child_can_try_again(eng
     assert run(new_process.fork_inside_a_transaction, engine) == (1, 1)
 
 
+@on_drivers("postgres-psycopg")
+@pytest.mark.parametrize(
+    "scenario", [new_process.fork_after_an_add, new_process.fork_with_a_connection_from_before_the_import]
+)
+def test_a_child_is_refused_whatever_its_parent_has_done_with_the_connection(
+    engine: Engine, scenario: Callable[[str, str], None]
+) -> None:
+    assert run(scenario, engine) == (0, 0)
+
+
 @on_main_servers
 def test_nobody_can_commit_a_refused_transaction_of_a_plain_driver(engine: Engine) -> None:
     assert run(new_process.fork_inside_a_plain_transaction, engine) == (0, 0)
@@ -60,6 +70,11 @@ def test_nobody_can_commit_a_refused_transaction_of_a_plain_driver(engine: Engin
 @on_drivers("sqlite-pysqlite")
 def test_an_inherited_sqlite_connection_is_refused_unless_the_database_is_in_memory(engine: Engine) -> None:
     assert run(new_process.fork_with_sqlite, engine) == (3, 3)
+
+
+@on_drivers("sqlite-pysqlite")
+def test_a_child_that_is_refused_leaves_its_parents_sqlite_transaction_intact(engine: Engine) -> None:
+    run(new_process.fork_inside_an_sqlite_transaction, engine)
 
 
 @on_main_servers

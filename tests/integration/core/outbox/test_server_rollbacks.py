@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from sqlalchemy import Engine, NullPool, create_engine, text
-from sqlalchemy.exc import OperationalError
+from sqlalchemy import Connection, Engine, NullPool, create_engine, text
+from sqlalchemy.exc import DBAPIError, OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
@@ -228,5 +228,45 @@ def test_a_caught_deadlock_is_noticed_in_the_first_transaction_of_a_sessionmaker
         lose_a_deadlock(session, engine)
         with pytest.raises(TransactionAbortedError, match=r"PB-029.*deadlock"):
             box.add(session, order_created(name), to="orders")
+
+    assert (count_orders(engine, name), count_events(engine, name)) == (0, 0)
+
+
+def fail_with(connection: Connection, code: int, *, rolls_back: bool = False) -> None:
+    """Make MariaDB return an error that is hard to provoke."""
+    rollback = "ROLLBACK; START TRANSACTION;" if rolls_back else ""
+    with pytest.raises(DBAPIError, match=str(code)):
+        connection.execute(text(f"BEGIN NOT ATOMIC {rollback} SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = {code}; END"))
+
+
+LOCK_TIMEOUT, LOCK_TABLE_FULL, DEADLOCK, WRITE_CONFLICT, DUPLICATE_KEY = 1205, 1206, 1213, 1020, 1062
+
+
+@on_drivers("mariadb-pymysql")
+@pytest.mark.parametrize("code", [DEADLOCK, LOCK_TABLE_FULL, WRITE_CONFLICT])
+@pytest.mark.parametrize("other_code", [LOCK_TIMEOUT, DUPLICATE_KEY])
+def test_neither_another_error_nor_a_savepoint_hides_a_rollback_in_any_transaction_of_a_connection(
+    engine: Engine, code: int, other_code: int
+) -> None:
+    outbox, name = Outbox(engine), unique_order_name()
+    ended_transactions = []  # An application can keep these objects alive.
+
+    with engine.connect() as connection:
+        for _ in range(2):
+            ended_transactions.append(connection.begin())
+            fail_with(connection, other_code)
+            outbox.add(connection, order_created(name), to="orders")
+
+            fail_with(connection, code, rolls_back=True)
+            fail_with(connection, other_code)
+            connection.begin_nested().rollback()
+            insert_order(connection, name)
+
+            for _ in range(2):
+                with pytest.raises(TransactionAbortedError, match="deadlock"):
+                    outbox.add(connection, order_created(name), to="orders")
+            with pytest.raises(TransactionAbortedError, match="1 event"):
+                connection.commit()
+            connection.rollback()
 
     assert (count_orders(engine, name), count_events(engine, name)) == (0, 0)

@@ -181,6 +181,19 @@ def test_a_missing_outbox_is_reported_with_its_prefix(engine: Engine) -> None:
         add_events(engine, Outbox(), "a")
 
 
+@pytest.mark.parametrize("shared", ["postgres"], indirect=True)
+def test_after_a_caught_error_the_commit_looks_for_each_event_in_its_own_outbox(engine: Engine) -> None:
+    with engine.begin() as connection:
+        first = SHOP.add(connection, make_event("a"), to="things").id
+        inner = connection.begin_nested()
+        SHOP.add(connection, make_event("b"), to="things")
+        with pytest.raises(ProgrammingError):
+            connection.execute(text("SELECT * FROM nowhere"))
+        inner.rollback()
+        second = BILLING.add(connection, make_event("c"), to="things").id
+    assert (stored_ids(engine, "shop_"), stored_ids(engine, "billing_")) == ([str(first)], [str(second)])
+
+
 @pytest.mark.parametrize("shared", ["mysql", "mariadb"], indirect=True)
 def test_an_implicit_commit_reports_the_events_of_both_outboxes(engine: Engine) -> None:
     with engine.connect() as connection:

@@ -12,7 +12,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from pillarbox import Outbox
-from pillarbox.errors import TransactionAbortedError
+from pillarbox.errors import TransactionAbortedError, UnsupportedWithDebeziumError
 from pillarbox.events.partitions import hash_of
 from tests.support.outbox.shop import (
     SYNC,
@@ -85,3 +85,21 @@ def test_a_scheduled_event_stores_the_hash_of_each_destination(engine: Engine) -
     with engine.begin() as connection:
         Outbox(engine).add(connection, order_created(name), to=destinations, available_at=due)
         assert connection.scalars(text(sql), {"name": name}).all() == list(map(hash_of, destinations))
+
+
+def test_a_scheduled_event_is_refused_after_a_switch_to_debezium_that_its_snapshot_does_not_show(
+    engine: Engine,
+) -> None:
+    outbox, due = Outbox(engine), datetime(2100, 1, 1, tzinfo=UTC)
+    with engine.connect() as connection, engine.connect() as operator:
+        mode = connection.scalar(text("SELECT mode FROM pillarbox_meta"))
+        operator.execute(text("UPDATE pillarbox_meta SET mode = 'debezium'"))
+        operator.commit()
+
+        try:
+            with pytest.raises(UnsupportedWithDebeziumError):
+                outbox.add(connection, order_created("x"), to="orders", available_at=due)
+        finally:
+            connection.rollback()
+            operator.execute(text("UPDATE pillarbox_meta SET mode = :mode"), {"mode": mode})
+            operator.commit()

@@ -64,6 +64,7 @@ def switch_to_debezium(engine: Engine) -> None:
     Transactions(engine).write(partial(use_connector, name="shop"))
 
 
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
 def test_a_running_application_is_refused_unsupported_features_until_the_switch_back(
     engine: Engine, database_url: str
 ) -> None:
@@ -118,6 +119,11 @@ def test_tasks_and_names_that_would_stop_the_connector_are_refused(
         for to, count in itertools.product(invalid, (1, 2)):
             with pytest.raises((UnsupportedWithDebeziumError, InvalidEventError), match=r"Kafka topic|PB-010"):
                 Outbox().add_all(connection, [EVENT] * count, to)
+
+        for to in ("new orders", ["a", "b"]):
+            outbox = Outbox(routes={"t": "orders", "unsupported": to})
+            with pytest.raises(UnsupportedWithDebeziumError):
+                outbox.add_all(connection, [EVENT, Event({}, type="unsupported"), EVENT])
 
         Outbox().add(connection, EVENT, "Orders_v-2." + "x" * 238)
         assert connection.exec_driver_sql("SELECT COUNT(*) FROM pillarbox_event").scalar() == 1
