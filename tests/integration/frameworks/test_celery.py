@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from unittest.mock import patch
@@ -10,7 +11,6 @@ from uuid import uuid4
 import kombu
 import pytest
 from celery import Task, chord, group
-from celery.app.trace import build_tracer
 from celery.exceptions import Ignore, Retry, SoftTimeLimitExceeded
 from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.exc import OperationalError
@@ -24,13 +24,13 @@ from pillarbox.brokers.tasks.celery import CeleryApplication
 from pillarbox.brokers.tasks.publisher import TaskPublisher
 from pillarbox.events.event import to_message
 from pillarbox.frameworks.celery import configure, delay, once
-from pillarbox.frameworks.celery.capture import capture_events
+from pillarbox.frameworks.celery.capture import capture_events, capturing
 from pillarbox.frameworks.celery.tasks import make_signature
 from pillarbox.testing import OutboxRecorder
 from pillarbox_lab.proxy import FaultProxy
 from services.waiting import wait_until
 from tests.support.frameworks.workers import installed_engine, log_work, logged_work, worker
-from tests.support.programs.celery_worker import application
+from tests.support.programs.celery_worker import application, run_as_worker
 
 UNREACHABLE_BROKER = "amqp://127.0.0.1:1"
 
@@ -131,9 +131,44 @@ def test_a_plain_delay_still_goes_to_the_broker(engine, tmp_path):
     with application(engine, "memory://") as app, Session(engine) as session, app.connection() as connection:
         call = app.tasks["double"].s(1).set(queue=tmp_path.name)
         delay(session, call)
+        with pytest.raises(errors.SerializationError):
+            delay(session, app.tasks["double"], object())
         session.rollback()
         sent = call.delay()
         assert connection.SimpleQueue(tmp_path.name).get_nowait().headers["id"] == sent.id
+
+
+def test_a_plain_delay_in_another_thread_is_not_captured(engine, tmp_path):
+    with application(engine, "memory://") as app, app.connection() as connection, ThreadPoolExecutor(1) as executor:
+        with capturing([app]) as captured:
+            sent = executor.submit(app.tasks["double"].s(1).set(queue=tmp_path.name).delay).result()
+
+        assert captured == []
+        assert connection.SimpleQueue(tmp_path.name).get_nowait().headers["id"] == sent.id
+
+
+def test_each_task_of_a_group_is_stored_with_its_own_queue_and_time(app, engine):
+    double = app.tasks["double"]
+    call = group(double.s(1), double.s(2).set(countdown=3_600), double.s(3).set(queue="urgent"))
+    with Session(engine) as session, session.begin():
+        delay(session, call)
+
+    query = "SELECT destination, state FROM pillarbox_event LEFT JOIN pillarbox_parked USING (id) ORDER BY id"
+    with engine.connect() as connection:
+        assert connection.execute(text(query)).all() == [
+            ("celery:shop/celery", None),
+            ("celery:shop/celery", "SCHEDULED"),
+            ("celery:shop/urgent", None),
+        ]
+
+
+def test_a_producer_or_connection_for_another_broker_is_refused_anywhere_in_a_call(app, engine):
+    double = app.tasks["double"]
+    with app.connection_for_write("amqp://127.0.0.1:1/other") as connection, Session(engine) as session:
+        with pytest.raises(errors.InvalidEventError, match="another broker"):
+            delay(session, double.apply_async, [1], producer=kombu.Producer(connection))
+        with pytest.raises(errors.InvalidEventError, match="another broker"):
+            delay(session, group(double.s(1), double.s(2).set(connection=connection)))
 
 
 def test_every_part_of_a_group_goes_through_the_outbox(app, engine):
@@ -205,19 +240,6 @@ def test_an_eager_task_runs_after_the_commit_with_its_task_id(app, engine, pilla
 def test_a_task_that_is_called_directly_runs_each_time(app, engine):
     assert [app.tasks["double"](1), app.tasks["double"](n=1)] == [2, 2]
     assert logged_work(engine) == ["1", "1"]
-
-
-def run_as_worker(task, *args, **request):
-    trace = build_tracer(task.name, task, app=task.app, propagate=True)
-    return trace("t-1", args, {}, {"id": "t-1", **request}).retval
-
-
-@pytest.mark.filterwarnings("ignore:Exception raised outside body")
-def test_a_chain_without_a_result_backend_is_refused(app, engine):
-    double = app.tasks["double"]
-    with pytest.raises(errors.InvalidConsumerError, match="result_backend"):
-        run_as_worker(double, 1, chain=[double.s()])
-    assert logged_work(engine) == []
 
 
 def test_a_task_that_is_acknowledged_early_causes_a_warning(app):
@@ -489,7 +511,15 @@ def test_a_task_class_that_takes_a_lock_is_refused_before_it_takes_one(app, engi
     def reindex(order_id): ...
 
     with Session(engine) as session, session.begin():
-        for call in (reindex.s(7), app.signature("reindex", (7,)), group(app.tasks["double"].s(1), reindex.s(7))):
+        double = app.tasks["double"].s(1)
+        for call in (
+            reindex.s(7),
+            app.signature("reindex", (7,)),
+            group(double, reindex.s(7)),
+            chord(group(double, reindex.s(7)), double),
+            chord([double, double], reindex.s()),
+            group(double, double | reindex.s()),
+        ):
             with pytest.raises(errors.ConfigError, match=r"Locking overrides apply_async.*plain task"):
                 delay(session, call)
         assert not locks

@@ -5,6 +5,7 @@ import sys
 import time
 
 from celery import Celery
+from celery.app.trace import build_tracer
 from sqlalchemy import Engine, create_engine
 from sqlalchemy.orm import sessionmaker
 
@@ -63,6 +64,12 @@ def application(engine: Engine, broker: str, backend: str | None = None) -> Cele
         }
 
     return app
+
+
+def run_as_worker(task, *args, **request):
+    """Run a task in this process, as a worker runs a message with the ID ``t-1``."""
+    trace = build_tracer(task.name, task, app=task.app, propagate=True)
+    return trace("t-1", args, request.get("kwargs", {}), {"id": "t-1", "args": args, **request}).retval
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ import pytest
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.management import call_command
-from django.db import IntegrityError, OperationalError, connection, connections, transaction
+from django.db import DatabaseError, IntegrityError, OperationalError, connection, connections, transaction
 from django.db.transaction import TransactionManagementError, atomic
 from django.test import TestCase, TransactionTestCase, override_settings
 from opentelemetry import trace
@@ -46,6 +46,26 @@ def column(sql, using="default"):
 
 def count_events(using="default"):
     return column("SELECT COUNT(*) FROM pillarbox_event", using)[0]
+
+
+def failing_statements(text, using="default"):
+    """Make the statements that contain ``text`` fail with an exception that does not come from the database."""
+
+    def fail(execute, sql, *arguments):
+        if text in sql:
+            raise TimeoutError
+        return execute(sql, *arguments)
+
+    return connections[using].execute_wrapper(fail)
+
+
+def roll_back_a_savepoint():
+    with atomic():
+        transaction.set_rollback(True)
+
+
+def register_a_callback():
+    transaction.on_commit(lambda: None)
 
 
 def lose_a_deadlock():
@@ -112,6 +132,25 @@ class CommonCases:
                 outbox.add(order_placed())
         assert (Order.objects.count(), count_events()) == (0, 0)
 
+    def test_any_exception_in_the_last_statement_of_an_add_breaks_the_atomic_block(self):
+        tomorrow = datetime.now(UTC) + timedelta(days=1)
+        for count, available_at, table in ((1, None, "ready"), (2, None, "ready"), (1, tomorrow, "parked")):
+            with atomic():
+                Order.objects.create(total=1)
+                with failing_statements(f"INSERT INTO pillarbox_{table}"), pytest.raises(TimeoutError):
+                    outbox.add_all([order_placed()] * count, available_at=available_at)
+                with refused("PB-029"):
+                    outbox.add(order_placed(), using="default")
+            assert (Order.objects.count(), count_events()) == (0, 0)
+
+    def test_a_failed_cancel_breaks_the_atomic_block(self):
+        with atomic():
+            queued = outbox.add(order_placed(), available_at=datetime.now(UTC) + timedelta(days=1))
+        with atomic():
+            with failing_statements("pillarbox_parked"), pytest.raises(TimeoutError):
+                outbox.cancel(queued.id)
+            assert transaction.get_rollback()
+
     def test_once_is_true_only_the_first_time_and_is_undone_by_a_rollback(self):
         with atomic():
             assert inbox.once("mailer", "e-1")
@@ -130,15 +169,41 @@ class InTransactionTestCase(CommonCases, TransactionTestCase):
     def test_a_swallowed_deadlock_does_not_separate_an_event_from_its_row(self):
         with atomic():
             Order.objects.create(total=1)
+            register_a_callback()
             lose_a_deadlock()
-            with refused("PB-029.*deadlock"):
-                outbox.add(order_placed())
+            for step in (register_a_callback, roll_back_a_savepoint):
+                step()
+                with refused("PB-029.*deadlock"):
+                    outbox.add(order_placed())
         with atomic():
+            register_a_callback()
             outbox.add(order_placed())
+            register_a_callback()
             lose_a_deadlock()
             with pytest.raises(TransactionManagementError):
                 Order.objects.create(total=1)
         assert (Order.objects.count(), count_events()) == (0, 0)
+
+        place_order(1)
+        assert (Order.objects.count(), count_events()) == (1, 1)
+
+    @skipUnless(connection.vendor == "mysql", "only MySQL continues in a new transaction after a deadlock")
+    def test_a_deadlock_in_an_inner_block_or_in_executemany_is_noticed_too(self):
+        signal = "SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213, MESSAGE_TEXT = %s"
+        with atomic(), connection.cursor() as cursor:
+            with atomic(), pytest.raises(OperationalError):
+                cursor.executemany(signal, [["deadlock"]])
+            with refused("PB-029.*deadlock"):
+                outbox.add(order_placed())
+
+    @skipUnless(connection.vendor == "mysql", "only MySQL continues after any failed statement")
+    def test_another_error_of_raw_sql_leaves_the_atomic_block_usable(self):
+        with atomic():
+            outbox.add(order_placed())
+            with pytest.raises(DatabaseError):
+                column("SELECT * FROM nowhere")
+            outbox.add(order_placed())
+        assert count_events() == 2
 
     @skipUnless(connection.vendor == "mysql", "only MySQL commits DDL implicitly")
     def test_a_statement_that_would_commit_an_event_early_is_refused(self):
@@ -146,6 +211,61 @@ class InTransactionTestCase(CommonCases, TransactionTestCase):
             outbox.add(order_placed())
             column("TRUNCATE shop_reservation")
         assert count_events() == 0
+
+    @skipUnless(connection.vendor == "mysql", "only MySQL commits DDL implicitly")
+    def test_ddl_is_refused_after_any_kind_of_add_and_any_later_step(self):
+        with atomic():
+            register_a_callback()
+            column("DROP TABLE IF EXISTS nothing")  # The block has no events yet.
+            with atomic():
+                outbox.add_all([order_placed()] * 2, available_at=datetime.now(UTC) + timedelta(days=1))
+
+            for step in (register_a_callback, roll_back_a_savepoint):
+                step()
+                with atomic(), refused("PB-023"):
+                    column("DROP TABLE IF EXISTS nothing")
+            transaction.set_rollback(True)
+        assert count_events() == 0
+
+    @skipUnless(connection.vendor == "mysql", "only MySQL commits DDL implicitly")
+    def test_a_connection_that_is_opened_inside_an_execute_wrapper_stays_guarded(self):
+        def work():
+            with closing(connection):
+                with failing_statements("nowhere"):
+                    connection.ensure_connection()
+
+                with refused("PB-023"), atomic():
+                    outbox.add(order_placed())
+                    column("DROP TABLE IF EXISTS nothing")
+
+        with ThreadPoolExecutor() as executor:
+            executor.submit(work).result()
+
+    def test_a_connection_that_was_closed_inside_atomic_is_refused(self):
+        if connection.vendor == "sqlite" and connection.is_in_memory_db():
+            self.skipTest("Django does not close a database in memory")
+
+        with atomic():
+            connection.close()
+            with refused("PB-022"):
+                outbox.add(order_placed())
+
+    def test_with_autocommit_off_an_add_still_needs_an_atomic_block(self):
+        transaction.set_autocommit(False)
+        self.addCleanup(transaction.set_autocommit, True)
+        self.addCleanup(transaction.rollback)
+        with refused("PB-020"):
+            outbox.add(order_placed())
+
+    def test_the_limits_apply_to_each_transaction_as_a_whole(self):
+        event = order_placed(headers={"big": "x" * 300})
+        for limit in ({"MAX_EVENTS": 3}, {"MAX_TRANSACTION_BYTES": 1_100}):
+            with with_settings(**limit), atomic():
+                for _ in range(3):
+                    outbox.add(event)
+                    register_a_callback()
+                with refused("PB-025"):
+                    outbox.add(event)
 
     def test_flush_skips_the_outbox_tables_and_clear_tables_keeps_the_metadata(self):
         place_order(1)
@@ -190,6 +310,12 @@ class InTestCase(CommonCases, TestCase):
             "SELECT 'PENDING', id FROM pillarbox_ready UNION ALL SELECT state, id FROM pillarbox_parked ORDER BY id"
         )
         assert column(queued) == ["PENDING"] * 3 + ["SCHEDULED"] * 3
+
+    def test_the_database_clock_decides_whether_an_event_is_due(self):
+        with mock.patch.object(outbox, "datetime") as host_clock, atomic():
+            host_clock.now.return_value = datetime.now(UTC) + timedelta(hours=2)
+            outbox.add(order_placed(), available_at=datetime.now(UTC) + timedelta(hours=1))
+        assert column("SELECT state FROM pillarbox_parked") == ["SCHEDULED"]
 
     def test_the_first_add_runs_no_extra_queries(self):
         outbox.get_table_info.cache_clear()
@@ -237,6 +363,21 @@ class OnTwoDatabases(TestCase):
             for using in ("other", Order, Order.objects.create(total=1)):
                 outbox.add(order_placed(), using=using)
         assert self.counts() == [0, 3]
+
+    @with_settings(DATABASES=["default", "other"])
+    def test_each_database_queues_a_batch_in_order_for_each_destination(self):
+        query = "SELECT event_id FROM pillarbox_ready JOIN pillarbox_event USING (id) ORDER BY id"
+        for alias in ("default", "other"):
+            with atomic(alias):
+                queued = outbox.add_all([order_placed()] * 3, to=["a", "b"], using=alias)
+                queued.append(outbox.add(order_placed(), to=["a", "b"], using=alias))
+            assert column(query, alias) == [event.id for event in queued for _ in "ab"]
+
+    @with_settings(DATABASES=["default", "other"])
+    def test_a_failed_add_breaks_the_block_of_its_own_database(self):
+        with atomic("other"), failing_statements("pillarbox_ready", "other"), pytest.raises(TimeoutError):
+            outbox.add(order_placed(), using="other")
+        assert self.counts() == [0, 0]
 
     @with_settings(DATABASES=["other"])
     @override_settings(DATABASE_ROUTERS=[OtherDatabaseRouter("pillarbox")])

@@ -14,6 +14,8 @@ from pillarbox import PillarboxError
 from pillarbox.frameworks.django import captured_events, clear_tables
 from pillarbox.frameworks.django.celery import delay, delay_using, once
 
+from .case_adding import column, count_events, with_settings
+
 
 @app.task
 @once("stock")
@@ -66,6 +68,39 @@ class Tasks(TestCase):
             [lambda: connection.cursor().execute("SELECT * FROM nowhere")], task_id="t-1"
         )
         assert result.successful() == Reservation.objects.exists() == (connection.vendor != "postgresql")
+
+
+@app.task
+@once("stock", using="other")
+def reserve_elsewhere(order_id):
+    Reservation.objects.using("other").create(order_id=order_id)
+    if order_id == 1:
+        raise KeyError
+
+
+class OnAnotherDatabase(TestCase):
+    databases = "__all__"
+
+    def setUp(self):
+        self.enterContext(with_settings(DATABASES=["default", "other"]))
+
+    def test_a_task_is_stored_in_the_chosen_database(self):
+        with atomic(), atomic("other"):
+            delay_using("other", reserve, 1)
+        assert (count_events(), count_events("other")) == (0, 1)
+
+    def test_an_eager_task_waits_for_the_commit_of_the_chosen_database(self):
+        self.enterContext(patch.dict(app.conf.changes, task_always_eager=True))
+        with self.captureOnCommitCallbacks(using="other") as callbacks, atomic("other"):
+            delay_using("other", reserve, 1)
+        assert len(callbacks) == 1
+
+    def test_a_task_commits_its_inbox_record_with_its_writes(self):
+        for order_id in (1, 2, 3):
+            reserve_elsewhere.apply([order_id], task_id="t-1")
+
+        assert column("SELECT order_id FROM shop_reservation", "other") == [2]
+        assert column("SELECT COUNT(*) FROM pillarbox_inbox_event", "other") == [1]
 
 
 class PartialCommits(TransactionTestCase):

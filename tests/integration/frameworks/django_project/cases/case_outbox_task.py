@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import suppress
 from tempfile import TemporaryDirectory
+from unittest import skipUnless
 from unittest.mock import patch
 from uuid import uuid4
 
@@ -19,12 +20,14 @@ from django.db.migrations.executor import MigrationExecutor
 from django.db.models.signals import post_delete
 from django.db.transaction import atomic, rollback, set_autocommit
 from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings
-from kombu import Connection
+from kombu import Connection, Producer
 from shop.models import Order
 
 from pillarbox import Event, PillarboxError
 from pillarbox.frameworks.django import captured_events, clear_tables, outbox
 from pillarbox.frameworks.django.celery import OutboxTask, delay
+
+from .case_adding import column
 
 
 def create_app(name, broker, **options):
@@ -116,6 +119,31 @@ class Storing(Capturing, TestCase):
                 with atomic():
                     call()
                 assert (len(events.committed()), take_sent()) == (tasks, [])
+
+    def test_each_kind_of_call_is_stored_outside_atomic_too(self):
+        for name, (call, tasks) in CALLS.items():
+            with self.subTest(name), captured_events() as events:
+                call()
+                assert (len(events.committed()), take_sent()) == (tasks, [])
+
+    def test_the_function_delay_stores_each_task_of_a_group_with_its_own_time(self):
+        with atomic():
+            delay(group(add.s(1), add.s(2).set(countdown=3_600), add.s(3)))
+            add.apply_async((4,), countdown=3_600)
+
+        states = column("SELECT state FROM pillarbox_event LEFT JOIN pillarbox_parked USING (id) ORDER BY id")
+        assert states == [None, "SCHEDULED", None, "SCHEDULED"]
+
+    def test_an_application_that_a_relay_would_take_for_another_is_refused(self):
+        with with_settings(TASKS=[f"{__name__}:app"]), create_app("shop", "amqp://127.0.0.1:1") as namesake, atomic():
+
+            @namesake.task(name="mail", base=OutboxTask, shared=False)
+            def task(): ...
+
+            for call in (task.delay, lambda: delay(group(add.s(1), task.s()))):
+                with pytest.raises(PillarboxError, match="Two Celery applications"):
+                    call()
+        assert self.stored() == []
 
     def test_calls_return_what_celery_returns(self):
         with atomic():
@@ -282,6 +310,14 @@ class SendingDirectly(Capturing, TestCase):
             alert.delay()
         assert (self.stored(), take_sent()) == ([], ["alert"])
 
+    def test_an_on_commit_call_that_is_sent_directly_still_waits_for_the_commit(self):
+        with Connection("memory://elsewhere") as elsewhere, self.captureOnCommitCallbacks(execute=True), atomic():
+            alert.delay_on_commit()
+            alert.apply_async_on_commit()
+            add.apply_async_on_commit((1,), connection=elsewhere)
+            assert take_sent() == []
+        assert (self.stored(), take_sent()) == ([], ["alert", "alert", "add"])
+
     def test_a_retry_and_a_replacement_survive_the_rollback_that_they_cause(self):
         add.push_request(id="running", args=[1], kwargs={}, called_directly=False, delivery_info={})
         self.addCleanup(add.pop_request)
@@ -311,13 +347,19 @@ class SendingDirectly(Capturing, TestCase):
             task.retry()
         assert take_sent() == ["mine"]
 
+        with pytest.raises(Ignore), atomic():
+            task.replace(task.si())
+        assert take_sent() == ["mine"]
+
     def test_a_producer_is_ignored_only_in_a_transaction_and_for_the_applications_broker(self):
         with app.producer_or_acquire() as producer, Connection("memory://elsewhere") as elsewhere:
             add.apply_async((1,), producer=producer)
             with atomic():
                 add.apply_async((2,), producer=producer)
                 add.apply_async((3,), connection=elsewhere)
-        assert (self.events.one().payload[0], take_sent()) == ([2], ["add", "add"])
+                add.apply_async((4,), producer=Producer(elsewhere))
+                add.apply_async((5,), connection=producer.connection)
+        assert ([event.payload[0] for event in self.events.committed()], take_sent()) == ([[2], [5]], ["add"] * 3)
 
 
 class WithoutDatabase(SimpleTestCase):
@@ -412,6 +454,21 @@ class Commits(Capturing, TransactionTestCase):
 
         assert take_sent() == ["add"]
 
+    def test_with_autocommit_off_in_the_settings_a_call_before_the_first_query_is_sent_directly(self):
+        connection.close()
+        with patch.dict(connection.settings_dict, AUTOCOMMIT=False):
+            add.delay(1)
+            connection.close()
+
+        assert take_sent() == ["add"]
+
+    @skipUnless(connection.vendor == "mysql", "only MySQL commits DDL implicitly")
+    def test_a_statement_that_would_commit_a_call_early_is_refused(self):
+        with atomic():
+            add.delay(1)
+            with pytest.raises(PillarboxError, match="PB-023"):
+                column("DROP TABLE IF EXISTS nothing")
+
     def test_a_forked_process_does_not_store_a_call_on_its_parents_connection(self):
         add.delay(1)
         with patch("pillarbox.frameworks.django.guards.os") as forked, self.assertNumQueries(0):
@@ -488,6 +545,19 @@ class Commits(Capturing, TransactionTestCase):
             assert self.stored() == ["add"]
             raise KeyError
         assert self.stored() == []
+
+    @with_settings(DATABASES=["default", "other"])
+    def test_a_call_is_stored_in_the_database_that_its_task_names(self):
+        self.addCleanup(clear_tables, "other")
+        with patch.object(add, "pillarbox_database", "other"):
+            with atomic(), suppress(KeyError), atomic("other"):
+                add.delay(1)
+                add.delay_on_commit(2)
+                raise KeyError
+            add.delay(3)
+        add.delay(4)
+
+        assert [column("SELECT COUNT(*) FROM pillarbox_event", alias) for alias in ("default", "other")] == [[1], [1]]
 
     def test_a_migration_sends_directly_because_it_can_run_before_the_tables_exist(self):
         migration = migrations.Migration("9999_backfill", "shop")
