@@ -6,6 +6,7 @@ from collections.abc import Collection, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from itertools import islice
 from typing import Any, Literal, NamedTuple, Protocol
 from uuid import uuid4
 
@@ -30,7 +31,7 @@ from pillarbox.core.relay.store import (
 from pillarbox.events.codec import JSON
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox.events.partitions import hash_of
+from pillarbox.events.partitions import hash_of, partition_of
 
 PARTITIONS = 16
 
@@ -166,6 +167,10 @@ class StoreHarness:
         """Commit `count` events and return their row IDs. Each has a different key, unless `changes` sets one."""
         return self.under_test.add([event(**({"key": f"key-{n}"} | changes)) for n in range(count)])
 
+    def add_to_partitions(self, *partition_nos: int) -> list[int]:
+        """Commit one event in each of these partitions, and return the row IDs."""
+        return self.under_test.add([event(key=keys_in_partition(number, 1)[0]) for number in partition_nos])
+
     def relay(self, relay_id: str = "a", *, lease: float = 60.0) -> ManualRelay:
         """Return a registered relay that owns no partitions yet."""
         store = self.under_test.store(relay_id, lease=lease)
@@ -234,6 +239,10 @@ class ManualRelay:
 
         return deliveries
 
+    def hold_modes(self) -> dict[OrderingKey, str]:
+        """Return the mode of each hold in the outbox."""
+        return {hold.ordering_key: hold.mode for hold in self.store.holds(range(PARTITIONS), drain_only=False)}
+
     def progress(self, numbers: Collection[int], low_watermark: int = 0, in_flight_max_id: int = 0) -> list[Progress]:
         """Build each partition's progress record. By default, reads start at the first row and nothing is in flight."""
         return [Progress(self.lease(number), low_watermark, in_flight_max_id, 0, 0) for number in sorted(set(numbers))]
@@ -297,6 +306,12 @@ def event(**changes: Any) -> Message:
         routing_key=None,
     )
     return base._replace(**changes)
+
+
+def keys_in_partition(partition_no: int, count: int) -> list[str]:
+    """Return `count` event keys that belong to a partition."""
+    keys = (f"key-{n}" for n in range(10_000))
+    return list(islice((key for key in keys if partition_of(hash_of(key)) == partition_no), count))
 
 
 def require_capability(capability: bool, name: str) -> None:

@@ -9,6 +9,7 @@ the keys whose holds could not be removed. In the tests, `head` is the event who
 from __future__ import annotations
 
 from pillarbox.core.relay.store import EVERY_KEY, SettleResult
+from pillarbox.events.destination import Destination
 from pillarbox_lab.conformance.store_harness import (
     MAX_BYTES,
     PARTITIONS,
@@ -16,6 +17,7 @@ from pillarbox_lab.conformance.store_harness import (
     StoreHarness,
     event,
     hold_on,
+    keys_in_partition,
     ordering_key_of,
     park,
 )
@@ -39,14 +41,27 @@ class HoldConformance:
         assert harness.states() == ["SENT"] * 3
 
     def test_next_owner_receives_each_hold_with_its_partition(self, harness: StoreHarness) -> None:
-        harness.add()
+        harness.add_to_partitions(1, 2, 3)
         relay = harness.relay("a").enter()
-        (dead,) = relay.read()
-        relay.settle(parked=[park(dead, "DEAD")], holds=[hold_on(dead, "dead")])
+        first, second, third = relay.read()
+        relay.settle(
+            holds=[
+                hold_on(first, "dead"),
+                hold_on(second, "outage", 5.0, EVERY_KEY),
+                hold_on(second, "backoff", 5.0),
+                hold_on(third, "drain"),
+            ]
+        )
         relay.leave()
+
         acquired = harness.relay("b").acquire()
-        heads = [(partition.lease.partition_no, hold.head_id) for partition in acquired for hold in partition.holds]
-        assert heads == [(dead.key.partition_no, dead.key.id)]
+
+        assert [(partition.lease.partition_no, hold.mode) for partition in acquired for hold in partition.holds] == [
+            (1, "dead"),
+            (2, "outage"),
+            (2, "backoff"),
+            (3, "drain"),
+        ]
 
     def test_dead_row_does_not_keep_a_hold_in_place(self, harness: StoreHarness) -> None:
         relay = relay_with_three_events(harness)
@@ -66,11 +81,11 @@ class HoldConformance:
 
     def test_a_hold_is_replaced_by_a_later_one(self, harness: StoreHarness) -> None:
         relay = relay_with_three_events(harness)
-        head, *_ = relay.read()
-        relay.settle(holds=[hold_on(head, "backoff", 5.0)])
-        relay.settle(holds=[hold_on(head, "dead")])
-        (hold,) = relay.store.holds(range(PARTITIONS), drain_only=False)
-        assert (hold.mode, hold.due_in, hold.head_id) == ("dead", None, head.key.id)
+        head, next_head, _ = relay.read()
+        replacement = hold_on(next_head, "dead")._replace(reason="it failed too")
+        relay.settle(holds=[hold_on(head, "outage", 5.0)._replace(cause="destination-rejects")])
+        relay.settle(holds=[replacement])
+        assert list(relay.store.holds(range(PARTITIONS), drain_only=False)) == [replacement]
 
     def test_a_parked_row_changes_its_state_in_place(self, harness: StoreHarness) -> None:
         relay = relay_with_three_events(harness)
@@ -121,6 +136,35 @@ class HoldConformance:
         assert [hold.ordering_key for hold in relay.store.holds(range(PARTITIONS), drain_only=False)] == [
             ordering_key_of(head)
         ]
+
+    def test_destination_hold_covers_its_partition_and_keys_with_a_hold_on_another_destination(
+        self, harness: StoreHarness
+    ) -> None:
+        harness.under_test.add([event(key=keys_in_partition(n, 1)[0]) for n in (1, 2)], [Destination("audit")])
+        relay = harness.relay().enter()
+        retry, in_audit, in_other_partition, _ = deliveries = relay.read()
+        hold = hold_on(retry, "outage", 5.0, EVERY_KEY)
+        other_holds = [hold_on(in_audit, "dead"), hold_on(in_other_partition, "outage", 5.0, EVERY_KEY)]
+        relay.settle(parked=[park(delivery, "RETRY", 5.0) for delivery in deliveries], holds=[hold, *other_holds])
+
+        covered = relay.store.read_parked(hold.ordering_key, 9, MAX_BYTES).deliveries
+        assert [delivery.key for delivery in covered] == [retry.key]
+        assert relay.settle(freed=[hold.ordering_key]).kept == (hold.ordering_key,)
+
+        relay.settle(sent_parked=[retry], freed=[hold.ordering_key])
+        assert list(relay.hold_modes()) == [other.ordering_key for other in other_holds]
+
+    def test_hold_covers_neither_another_key_nor_a_scheduled_event(self, harness: StoreHarness) -> None:
+        key, other_key = keys_in_partition(1, 2)
+        harness.under_test.schedule(event(key=key), 600.0)
+        harness.under_test.add([event(key=key), event(key=other_key)])
+        relay = harness.relay().enter()
+        head, other = relay.read()
+        relay.settle(parked=[park(head, "HELD"), park(other, "HELD")], holds=[hold_on(head, "drain")])
+
+        assert list(relay.store.read_parked(ordering_key_of(head), 9, MAX_BYTES).deliveries) == [head]
+        relay.settle(sent_parked=[head], freed=[ordering_key_of(head)])
+        assert relay.hold_modes() == {}
 
 
 def relay_with_three_events(harness: StoreHarness) -> ManualRelay:

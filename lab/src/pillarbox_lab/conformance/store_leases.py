@@ -97,6 +97,9 @@ class LeaseConformance:
         assert [partition.lease.partition_no for partition in second.acquire([0, 1])] == [1]
         assert list(first.store.renew(60.0, first.leases)) == [first.lease(1)]
 
+        harness.under_test.advance_time(50)  # The lost lease did not prevent the renewal of the other one.
+        assert second.acquire([0]) == []
+
     def test_lease_that_ends_implausibly_far_in_the_future_counts_as_expired(self, harness: StoreHarness) -> None:
         first = harness.relay("a")
         second = harness.relay("b")
@@ -113,6 +116,18 @@ class LeaseConformance:
         first.store.release([Progress(first.lease(0), 2, 7, 0, 0)])  # low_watermark=2, in_flight_max_id=7
         (partition,) = second.acquire([0])
         assert (partition.low_watermark, partition.recovery_max_id, partition.crashes) == (2, 0, 0)
+
+    def test_release_stores_the_progress_of_each_partition_and_keeps_the_other_leases(
+        self, harness: StoreHarness
+    ) -> None:
+        harness.add(9)
+        relay = harness.relay("a").enter()
+
+        relay.store.release([Progress(relay.lease(1), 2, 0, 3, 1), Progress(relay.lease(2), 5, 0, 6, 4)])
+
+        acquired = harness.relay("b").acquire()
+        progress = [(partition.low_watermark, partition.recovery_max_id, partition.crashes) for partition in acquired]
+        assert progress == [(2, 3, 1), (5, 6, 4)]
 
     def test_stale_lease_cannot_release_a_partition(self, harness: StoreHarness) -> None:
         first = harness.relay("a")
@@ -136,6 +151,10 @@ class LeaseConformance:
             owner = harness.relay(f"after-{crashes}")
             (partition,) = owner.acquire([0])
             assert (partition.recovery_max_id, partition.crashes) == (row_ids[-1], crashes)
+
+        harness.under_test.advance_time(LONGER_THAN_A_LEASE)  # This owner crashes before its first settlement.
+        (partition,) = harness.relay("last").acquire([0])
+        assert (partition.recovery_max_id, partition.crashes) == (row_ids[-1], 2)
 
     def test_crash_with_nothing_in_flight_is_not_counted(self, harness: StoreHarness) -> None:
         harness.add(3)

@@ -18,6 +18,7 @@ from pillarbox_lab.conformance.store_harness import (
     StoreHarness,
     event,
     hold_on,
+    keys_in_partition,
     ordering_key_of,
     park,
     require_capability,
@@ -70,6 +71,28 @@ class ReadingConformance:
         assert ([delivery.key.id for delivery in rest.deliveries], rest.more) == (row_ids[4:], False)
         assert relay.store.read([], 10, MAX_BYTES, ()).deliveries in ([], ())
 
+    def test_each_span_has_its_own_bounds_and_the_lowest_span_is_read_first(self, harness: StoreHarness) -> None:
+        in_first = harness.add_to_partitions(1, 1, 1, 1)
+        in_second = harness.add_to_partitions(2, 2)
+        store = harness.relay().enter().store
+        spans = [Span(2, 0, in_second[0]), Span(1, in_first[2]), Span(1, in_first[0], in_first[1])]
+
+        for limit, more in ((9, False), (2, True)):
+            reading = store.read(spans, limit, MAX_BYTES, ())
+            assert [delivery.key.id for delivery in reading.deliveries] == [*in_first[1::2], in_second[0]][:limit]
+            assert reading.more == more
+
+    def test_row_that_returns_to_the_queue_is_read_before_newer_ones(self, harness: StoreHarness) -> None:
+        first, *_ = harness.add(3, key="k")
+        relay = harness.relay().enter()
+        relay.settle(parked=[park(relay.read()[0], "RETRY", 0.0)])
+        harness.under_test.advance_time(1)
+        relay.store.move_due(relay.leases, 10)
+
+        reading = relay.store.read([Span(partition_of(hash_of("k")), 0)], 1, MAX_BYTES, ())
+
+        assert [delivery.key.id for delivery in reading.deliveries] == [first]
+
     def test_byte_limit_ends_a_read_but_allows_at_least_one_event(self, harness: StoreHarness) -> None:
         sizes = [10, 40_000, 30, 2_000_000, 50, 16_384, 16_385]
         harness.under_test.add([event(key="k", payload=b"x" * size) for size in sizes])
@@ -105,6 +128,19 @@ class ReadingConformance:
         assert list(stalled.store.read_parked(ordering_key, 9, MAX_BYTES).deliveries) == []
         assert [delivery.key for delivery in other.read()] == [delivery.key for delivery in deliveries[1:]]
 
+    def test_relay_reads_only_the_partitions_that_it_still_owns(self, harness: StoreHarness) -> None:
+        """Another relay owns partition 1, and partition 2 has no owner."""
+        harness.add_to_partitions(*[0, 1, 2, 12] * 2)
+        relay = harness.relay("a").enter()
+        held = relay.read()[::2]
+        relay.settle(parked=[park(delivery, "HELD") for delivery in held])
+        relay.store.release(relay.progress([1, 2]))
+        harness.relay("b").acquire([1])
+
+        assert [delivery.key.partition_no for delivery in relay.read()] == [0, 12]
+        readings = [relay.store.read_parked(ordering_key_of(delivery), 9, MAX_BYTES) for delivery in held]
+        assert [len(reading.deliveries) for reading in readings] == [1, 0, 0, 1]
+
     def test_deliveries_of_held_keys_are_read_without_their_payload(self, harness: StoreHarness) -> None:
         harness.under_test.add([event(key=key, payload=b"x" * size) for key in "ab" for size in (5, 50_000)])
         relay = harness.relay()
@@ -121,6 +157,7 @@ class ReadingConformance:
         reading = relay.store.read([Span(partition_of(hash_of("k")), 0)], 10, MAX_BYTES, ())
         assert [delivery.key.id for delivery in reading.deliveries] == [first, last]
         assert [(delivery.key.id, delivery.key_hash) for delivery in reading.dangling] == [(lost, hash_of("k"))]
+        assert relay.store.read([Span(partition_of(hash_of("k")), 0)], 2, MAX_BYTES, ()).more
 
     def test_late_commit_is_read_before_later_events_of_its_key(self, harness: StoreHarness) -> None:
         """IDs are not committed in order.
@@ -205,6 +242,11 @@ class ReadingConformance:
         assert list(relay.store.find_stragglers([Span(n, row_ids[0]) for n in range(PARTITIONS)])) == [partition_no]
         assert list(relay.store.find_stragglers([])) == []
 
+    def test_stragglers_are_found_in_each_partition_by_its_own_low_watermark(self, harness: StoreHarness) -> None:
+        first, _, third = harness.add_to_partitions(1, 2, 3)
+        store = harness.relay().enter().store
+        assert list(store.find_stragglers([Span(1, first), Span(2, first), Span(3, third)])) == [1, 3]
+
     # Due rows
 
     def test_due_rows_become_ready_with_their_attempts_and_lower_the_low_watermark(self, harness: StoreHarness) -> None:
@@ -234,23 +276,58 @@ class ReadingConformance:
         relay.acquire()
         assert (relay.read(), dict(relay.store.move_due(relay.leases, 10))) == ([], {})
         harness.under_test.advance_time(601)
+        relay.store.renew(60.0, relay.leases)
+        assert relay.store.has_work([Span(number, 0) for number in range(PARTITIONS)]).due
         assert list(relay.store.move_due(relay.leases, 10).values()) == [row_id]
         assert [delivery.key.id for delivery in relay.read()] == [row_id]
 
-    def test_due_rows_are_not_moved_under_a_hold_or_with_a_stale_lease(self, harness: StoreHarness) -> None:
-        harness.add(1, key="k")
-        relay = harness.relay("a")
-        other = harness.relay("b")
-        relay.acquire()
-        (head,) = relay.read()
-        relay.settle(parked=[park(head, "RETRY", 1.0)], holds=[hold_on(head, "backoff", 1.0)])
-        harness.under_test.advance_time(2)
-        assert dict(relay.store.move_due(relay.leases, 10)) == {}
-        relay.settle(holds=[hold_on(head, "outage", 1.0, EVERY_KEY)])
-        assert list(relay.settle(freed=[ordering_key_of(head)]).kept) == [ordering_key_of(head)]
+    def test_move_lowers_each_low_watermark_below_its_oldest_row_and_raises_none(self, harness: StoreHarness) -> None:
+        """In partition 1, the oldest row is neither the first nor the last by key hash or due time."""
+        low, middle, high = sorted(keys_in_partition(1, 3), key=hash_of)
+        oldest, *_ = harness.under_test.add([event(key=key) for key in (middle, low, high)])
+        in_second, in_third, last = harness.add_to_partitions(2, 3, 4)
+        relay = harness.relay().enter()
+        due = relay.read()[:5]
+        delays = (2, 1, 3, 1, 1)
+        relay.settle(parked=[park(delivery, "RETRY", delay) for delivery, delay in zip(due, delays, strict=True)])
+        for number in (1, 3, 4):
+            harness.under_test.edit_partition(number, low_watermark=last)
         harness.under_test.advance_time(LONGER_THAN_A_LEASE)
-        other.acquire()
-        assert dict(relay.store.move_due(relay.leases, 10)) == {}
+
+        assert dict(relay.store.move_due(relay.leases, 10)) == {1: oldest, 2: in_second, 3: in_third}
+
+        acquired = harness.relay("b").acquire([1, 2, 3, 4])
+        assert [partition.low_watermark for partition in acquired] == [oldest - 1, 0, in_third - 1, last]
+
+    def test_move_takes_only_the_due_delivery_of_an_event(self, harness: StoreHarness) -> None:
+        (row_id,) = harness.under_test.add([event()], [Destination("audit"), Destination("mail")])
+        relay = harness.relay().enter()
+        later, due, dead = relay.read()
+        relay.settle(parked=[park(later, "RETRY", 600.0), park(due, "RETRY", 1.0), park(dead, "DEAD")])
+        harness.under_test.advance_time(2)
+
+        relay.store.move_due(relay.leases, 10)
+
+        assert relay.read() == [due._replace(attempts=1)]
+        assert list(harness.under_test.parked()) == [(row_id, 0), (row_id, 2)]
+
+    def test_due_rows_are_not_moved_under_a_hold_or_with_a_stale_lease(self, harness: StoreHarness) -> None:
+        """Each of the partitions 1 to 5 has a retry and a scheduled event. Nothing blocks those of partition 5."""
+        numbers = range(1, 6)
+        harness.add_to_partitions(*numbers)
+        for number in numbers:
+            harness.under_test.schedule(event(key=keys_in_partition(number, 1)[0]), 30.0)
+        relay = harness.relay().enter()
+        first, second, third, *_ = retries = relay.read()
+        relay.settle(
+            parked=[park(delivery, "RETRY", 1.0) for delivery in retries],
+            holds=[hold_on(first, "backoff", 1.0), hold_on(second, "outage", 1.0, EVERY_KEY), hold_on(third, "drain")],
+        )
+        relay.store.release(relay.progress([4]))
+        harness.under_test.advance_time(31)
+
+        assert list(relay.store.move_due(relay.leases, 10)) == [5]
+        assert harness.states() == [*["RETRY"] * 4, "PENDING", *["SCHEDULED"] * 4, "PENDING"]
 
     def test_only_a_hold_on_the_same_key_and_destination_blocks_due_rows(self, harness: StoreHarness) -> None:
         harness.add(1, key="k")
@@ -259,7 +336,10 @@ class ReadingConformance:
         relay = harness.relay()
         relay.acquire()
         first, other = relay.read()
-        relay.settle(parked=[park(first, "RETRY", 600.0), park(other, "DEAD")], holds=[hold_on(other, "dead")])
+        relay.settle(
+            parked=[park(first, "RETRY", 600.0), park(other, "DEAD")],
+            holds=[hold_on(other, "dead"), hold_on(other, "outage", 5.0, EVERY_KEY)],
+        )
         harness.under_test.advance_time(601)
         relay.store.move_due(relay.leases, 10)
         assert [delivery.key.id for delivery in relay.read()] == [first.key.id, *scheduled]
@@ -313,10 +393,23 @@ class ReadingConformance:
         rest = relay.store.read_parked(ordering_key, 2, MAX_BYTES)
         assert [delivery.key for delivery in rest.deliveries] == [delivery.key for delivery in waiting[2:]]
 
+    def test_parked_rows_are_read_complete_and_in_order_whatever_their_state(self, harness: StoreHarness) -> None:
+        """A replay can leave a retry between held rows."""
+        messages = [event(key="k", payload=b"x" * size) for size in (5, 50_000, 5)]
+        harness.under_test.add(messages)
+        relay = harness.relay().enter()
+        first, second, third = relay.read()
+        for row in (park(third, "HELD"), park(second, "RETRY", 0.0), park(first, "HELD")):
+            relay.settle(parked=[row])
+
+        reading = relay.store.read_parked(ordering_key_of(first), 9, MAX_BYTES)
+
+        assert ([delivery.message for delivery in reading.deliveries], reading.more) == (messages, False)
+
     def test_parked_rows_of_a_destination_are_read_by_key_except_keys_with_their_own_hold(
         self, harness: StoreHarness
     ) -> None:
-        keys = _keys_of_one_partition(4)
+        keys = keys_in_partition(0, 4)
         harness.under_test.add(
             [event(key=key, destination=destination) for key in keys * 2 for destination in ("there", "else")]
         )
@@ -369,11 +462,6 @@ class ReadingConformance:
             ordering_key_of(other)
         ]
         assert list(relay.store.holds([], drain_only=False)) == []
-
-
-def _keys_of_one_partition(count: int) -> list[str]:
-    keys = (f"key-{n}" for n in range(10_000))
-    return [key for key in keys if partition_of(hash_of(key)) == 0][:count]
 
 
 def _eventually(read: Callable[[], frozenset[str] | None], condition: Callable[[Any], bool]) -> frozenset[str]:

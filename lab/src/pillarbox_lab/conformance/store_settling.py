@@ -8,17 +8,22 @@ The tests identify a delivery by `(row ID, destination number)`.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
-from pillarbox.core.relay.store import Sent, Settlement, SettleResult
+from pillarbox.core.relay.store import Progress, Sent, Settlement, SettleResult
 from pillarbox.errors import PillarboxError
+from pillarbox.events.destination import Destination
 from pillarbox_lab.conformance.store_harness import (
     LONGER_THAN_A_LEASE,
     MAX_BYTES,
     PARTITIONS,
     StoredReceipt,
     StoreHarness,
+    event,
     hold_on,
+    keys_in_partition,
     ordering_key_of,
     park,
 )
@@ -76,6 +81,93 @@ class SettlingConformance:
             ("DEAD", 1, "too large: ünï-☃"),
         ]
         assert relay.read() == []
+
+    @pytest.mark.parametrize("other", ["parked", "sent_parked", "parked_again", "holds", "freed"])
+    def test_each_outcome_is_recorded_if_the_rest_of_its_batch_was_sent(
+        self, harness: StoreHarness, other: str
+    ) -> None:
+        """A store may have a shortcut for a batch that has only sent rows."""
+        harness.add(3, key="k")
+        relay = harness.relay().enter()
+        retry, sent, ready = relay.read()
+        key = ordering_key_of(retry)
+        relay.settle(parked=[park(retry, "DEAD" if other == "freed" else "RETRY")], holds=[hold_on(retry, "drain")])
+
+        outcome, states, modes = {
+            "parked": (park(ready, "HELD"), ["RETRY", "SENT", "HELD"], {key: "drain"}),
+            "sent_parked": (retry, ["SENT", "SENT", "PENDING"], {key: "drain"}),
+            "parked_again": (park(retry, "DEAD"), ["DEAD", "SENT", "PENDING"], {key: "drain"}),
+            "holds": (hold_on(retry, "dead"), ["RETRY", "SENT", "PENDING"], {key: "dead"}),
+            "freed": (key, ["DEAD", "SENT", "PENDING"], {}),
+        }[other]
+        relay.settle(sent=[sent], **{other: [outcome]})  # type: ignore[arg-type]
+
+        assert (harness.states(), relay.hold_modes()) == (states, modes)
+
+    @pytest.mark.parametrize("settled_destination", [0, 1])
+    @pytest.mark.parametrize("loses_another_partition", [False, True], ids=["all-owned", "one-lost"])
+    def test_outcomes_change_only_their_own_destination(
+        self, harness: StoreHarness, settled_destination: int, loses_another_partition: bool
+    ) -> None:
+        """Each event has a second delivery in the same state, which is not in the batch."""
+        harness.under_test.add([event(key=key) for key in keys_in_partition(3, 4)], [Destination("audit")])
+        relay = harness.relay().enter()
+        deliveries = relay.read()
+        relay.settle(
+            parked=[park(delivery, "RETRY", 5.0) for delivery in deliveries[4:]],
+            holds=[hold_on(delivery, "backoff", 5.0) for delivery in deliveries[4:]],
+        )
+        sent, failed, resent, failed_again = deliveries[settled_destination::2]
+        others = deliveries[1 - settled_destination :: 2]
+        if loses_another_partition:
+            relay.store.release(relay.progress([5]))
+
+        settlement = relay.settlement(
+            sent=[sent],
+            parked=[park(failed, "RETRY", 5.0)],
+            sent_parked=[resent],
+            parked_again=[park(failed_again, "DEAD")],
+            holds=[hold_on(failed, "backoff", 5.0), hold_on(failed_again, "dead")],
+            freed=[ordering_key_of(failed), ordering_key_of(resent)],
+        )
+        settled = relay.store.settle(replace(settlement, progress=relay.progress([3, 5])))
+
+        lost = (relay.lease(5),) if loses_another_partition else ()
+        assert settled == SettleResult(2, 2, lost, kept=(ordering_key_of(failed),))
+        assert harness.states()[settled_destination::2] == ["SENT", "RETRY", "SENT", "DEAD"]
+        assert harness.states()[1 - settled_destination :: 2] == ["PENDING", "PENDING", "RETRY", "RETRY"]
+        assert relay.read() == others[:2]
+        assert harness.under_test.receipts() == {
+            (delivery.key.id, settled_destination): StoredReceipt("a", 1, 1, delivery.key.id)
+            for delivery in (sent, resent)
+        }
+        assert relay.hold_modes() == {
+            **{ordering_key_of(delivery): "backoff" for delivery in (failed, *others[2:])},
+            ordering_key_of(failed_again): "dead",
+        }
+
+    @pytest.mark.parametrize("state", ["SENT", "DEAD"])
+    def test_each_partition_stores_its_own_progress(self, harness: StoreHarness, state: str) -> None:
+        row_ids = harness.add_to_partitions(1, 2, 3)
+        relay = harness.relay().enter()
+        deliveries = relay.read()
+        if state == "SENT":
+            settlement = relay.settlement(sent=deliveries)
+        else:
+            settlement = relay.settlement(parked=[park(delivery, "DEAD") for delivery in deliveries])
+
+        progress = [
+            Progress(relay.lease(number), row_id - 1, in_flight_max_id=0, recovery_max_id=row_id, crashes=number)
+            for number, row_id in enumerate(row_ids, start=1)
+        ]
+        relay.store.settle(replace(settlement, progress=progress))
+
+        harness.under_test.advance_time(LONGER_THAN_A_LEASE)
+        acquired = harness.relay("b").acquire([1, 2, 3, 4])
+        assert [(partition.low_watermark, partition.recovery_max_id, partition.crashes) for partition in acquired] == [
+            *((saved.low_watermark, saved.recovery_max_id, saved.crashes) for saved in progress),
+            (0, 0, 0),
+        ]
 
     def test_settlement_without_rows_saves_progress_and_renews_the_lease(self, harness: StoreHarness) -> None:
         harness.add(20)
@@ -139,6 +231,37 @@ class SettlingConformance:
         assert list(owner.store.holds(range(PARTITIONS), drain_only=False)) == []
         assert owner.settle(sent=deliveries).sent == 30
 
+    def test_a_stale_owner_changes_neither_parked_rows_nor_holds(self, harness: StoreHarness) -> None:
+        harness.add_to_partitions(1, 2, 3)
+        stale = harness.relay("stale").enter()
+        resent, failed_again, dead = deliveries = stale.read()
+        stale.settle(
+            parked=[park(resent, "RETRY", 0.0), park(failed_again, "RETRY", 0.0), park(dead, "DEAD")],
+            holds=[hold_on(delivery, "dead") for delivery in deliveries],
+        )
+        harness.under_test.advance_time(LONGER_THAN_A_LEASE)
+        owner = harness.relay("owner").enter()
+
+        settled = stale.settle(
+            sent_parked=[resent],
+            parked_again=[park(failed_again, "DEAD")],
+            holds=[hold_on(failed_again, "drain")],
+            freed=[ordering_key_of(dead)],
+        )
+
+        assert settled == SettleResult(0, 0, tuple(stale.lease(number) for number in (1, 2, 3)))
+        assert (harness.states(), harness.under_test.receipts()) == (["RETRY", "RETRY", "DEAD"], {})
+        assert list(owner.hold_modes().values()) == ["dead"] * 3
+
+    def test_fully_confirmed_batch_is_settled_only_in_the_owned_partitions(self, harness: StoreHarness) -> None:
+        harness.add_to_partitions(1, 2, 3)
+        relay = harness.relay().enter()
+        deliveries = relay.read()
+        relay.store.release(relay.progress([2]))
+
+        assert relay.settle(sent=deliveries) == SettleResult(2, 0, (relay.lease(2),))
+        assert harness.states() == ["SENT", "PENDING", "SENT"]
+
     def test_owned_partitions_are_settled_even_if_another_partition_was_lost(self, harness: StoreHarness) -> None:
         harness.add(30)
         stale = harness.relay("stale")
@@ -170,20 +293,32 @@ class SettlingConformance:
         new.acquire()
         assert (old.settle(sent=deliveries).sent, harness.states()) == (0, ["PENDING"] * 10)
 
-    def test_lease_with_a_reused_fencing_token_changes_nothing(self, harness: StoreHarness) -> None:
-        """A database that loses commits in a failover gives out a token twice. Only the leases' nonces differ."""
-        harness.add()
-        relay = harness.relay().enter()
-        (delivery,) = relay.read()
-        number = delivery.key.partition_no
-        current = relay.lease(number)
-        stale = current._replace(nonce=current.nonce + 1)
-        relay.owned[number] = relay.owned[number]._replace(lease=stale)
-        assert list(relay.settle(sent=[delivery]).lost) == [stale]
+    @pytest.mark.parametrize("difference", ["token", "nonce", "owner"])
+    def test_lease_that_differs_in_one_value_changes_nothing(self, harness: StoreHarness, difference: str) -> None:
+        """A database that loses commits in a failover gives out a token twice. Only the leases' nonces differ then."""
+        harness.add(2, key="k")
+        owner = harness.relay("owner").enter()
+        ready, due = owner.read()
+        owner.settle(parked=[park(due, "RETRY", 0.0)])
+        number = ready.key.partition_no
+        current = owner.lease(number)
+        harness.under_test.advance_time(1)
+
+        relay = harness.relay("other" if difference == "owner" else "owner")
+        stale = current._replace(
+            token=current.token - (difference == "token"), nonce=current.nonce - (difference == "nonce")
+        )
+        relay.owned[number] = owner.owned[number]._replace(lease=stale)
+
+        assert list(relay.settle(sent=[ready]).lost) == [stale]
+        assert list(relay.settle(parked=[park(ready, "DEAD")]).lost) == [stale]
         assert list(relay.store.renew(60.0, [stale])) == [stale]
+        assert not relay.store.move_due([stale], 10)
+        assert relay.store.count_isolated_attempt(stale, ready.key, parked=False) == 0
         relay.store.release(relay.progress([number]))
-        assert list(relay.store.renew(60.0, [current])) == []
-        assert harness.states() == ["PENDING"]
+
+        assert list(owner.store.renew(60.0, [current])) == []
+        assert harness.states() == ["PENDING", "RETRY"]
 
     def test_released_lease_changes_nothing_although_its_token_is_still_the_latest(self, harness: StoreHarness) -> None:
         harness.add()
@@ -308,7 +443,6 @@ class SettlingConformance:
         assert relay.store.holds(range(PARTITIONS), drain_only=False)[0].reason == stored
 
     def test_very_large_batch_is_settled_in_one_call(self, harness: StoreHarness) -> None:
-        """Each kind of outcome has more rows than fit in one SQL statement."""
         harness.add(2_600)
         relay = harness.relay()
         relay.acquire()
@@ -338,13 +472,13 @@ class SettlingConformance:
     # Isolated attempts: to find the event that causes repeated crashes, a relay publishes one suspect at a time
 
     def test_isolated_attempts_of_a_suspect_are_counted_until_it_is_settled(self, harness: StoreHarness) -> None:
-        harness.add(1, key="k")
+        harness.under_test.add([event(key="k"), event(key="k")], [Destination("audit")])
         relay = harness.relay()
         relay.acquire()
-        (delivery,) = relay.read()
+        delivery, *_ = relay.read()
         lease = relay.lease(delivery.key.partition_no)
         assert [relay.store.count_isolated_attempt(lease, delivery.key, parked=False) for _ in range(2)] == [1, 2]
-        assert relay.read()[0].isolated_attempts == 2
+        assert [row.isolated_attempts for row in relay.read()] == [2, 0, 0, 0]
         relay.settle(parked=[park(delivery, "RETRY", 5.0)], holds=[hold_on(delivery, "backoff", 5.0)])
         (parked,) = relay.store.read_parked(ordering_key_of(delivery), 10, MAX_BYTES).deliveries
         assert parked.isolated_attempts == 0
