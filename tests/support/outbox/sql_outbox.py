@@ -127,6 +127,10 @@ class SqlOutbox:
         )
         return {(row[0], row[1]): row[2] for row in rows}
 
+    def ordered_states(self) -> list[str]:
+        """Return the states of all deliveries, ordered by row ID and destination number."""
+        return [state for _, state in sorted(self.states().items())]
+
     def receipts(self) -> dict[tuple[int, int], StoredReceipt]:
         rows = self.rows(
             "SELECT id, destination_no, relay, token, broker_partition, broker_offset FROM pillarbox_receipt"

@@ -101,14 +101,17 @@ def test_dead_letter_keeps_its_hold_while_its_other_delivery_waits(outbox: SqlOu
     assert_nothing_is_pruned(outbox, engine)
 
 
-def test_pruning_a_dead_letter_releases_no_other_hold_of_its_key(outbox: SqlOutbox, engine: Engine) -> None:
-    insert_events(outbox, [EventSpec(["DEAD"], [60]), EventSpec(["SENT", "DEAD"], [1, 1]), EventSpec(["SENT"], [1])])
-    execute(outbox, "UPDATE pillarbox_parked SET partition_no = 1, key_hash = 1")
+def test_pruning_dead_letters_releases_no_hold_of_another_destination_or_key(outbox: SqlOutbox, engine: Engine) -> None:
+    expired = [EventSpec(["DEAD"], [60]), EventSpec(["DEAD"], [60])]
+    same_key, other_key = EventSpec(["SENT", "DEAD"], [1, 1]), EventSpec(["DEAD"], [1])
+    insert_events(outbox, [*expired, same_key, other_key, EventSpec(["SENT"], [1])])
+    execute(outbox, "UPDATE pillarbox_parked SET partition_no = 1")
+    execute(outbox, f"UPDATE pillarbox_parked SET key_hash = 1 WHERE id IN ({expired[0].number}, {same_key.number})")
     hold_dead_letters(outbox)
 
     prune(engine)
 
-    assert read_hold_modes(outbox) == ["drain", "dead"]
+    assert read_hold_modes(outbox) == ["drain", "drain", "dead", "dead"]
 
 
 # Events that are in use

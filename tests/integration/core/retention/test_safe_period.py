@@ -4,6 +4,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from datetime import UTC, datetime, timedelta
+from itertools import starmap
 from typing import Any
 
 import pytest
@@ -67,10 +68,13 @@ def find_period(engine: Engine, receivers: list[Receiver], *brokers: ResolvedBro
         ({"problem": "the database is unavailable"}, 0, False),
         ({"stopped": True}, 0, None),
         ({}, 16, None),
+        ({"buffered": 2, "lag": 0.4, "ready_seconds": 60}, 0, True),
+        ({"buffered": 2, "lag": 25, "ready_seconds": 60}, 0, False),
+        ({"buffered": 2, "lag": 0.4, "ready_seconds": 1}, 0, False),
     ],
-    ids=["idle", "paused", "problem", "stopped", "frozen"],
+    ids=["idle", "paused", "problem", "stopped", "frozen", "busy", "stuck", "just-resumed"],
 )
-def test_an_empty_buffer_counts_only_while_its_process_is_ready(
+def test_a_process_keeps_up_only_while_it_is_ready_and_has_no_old_message(
     engine: Engine, state: dict[str, Any], silent_seconds: int, keeps_up: bool | None
 ) -> None:
     with engine.begin() as connection:
@@ -159,6 +163,18 @@ PARTIAL = "fetched messages are not counted"
 
 UNKNOWN_AGES = {
     "no-process-runs": ([process()], [queue_broker(EMPTY, problem=PARTIAL)]),
+    "one-process-is-stuck": (
+        [process(keeps_up=True), process(keeps_up=False), process(keeps_up=True)],
+        [queue_broker(EMPTY, problem=PARTIAL)],
+    ),
+    "one-subscription-has-members": (
+        [process()],
+        [queue_broker(Subscription("stock", "orders", members=0, waiting=0), EMPTY, problem=PARTIAL)],
+    ),
+    "only-a-later-queue-has-messages": (
+        [process("mail"), Receiver("stock", "queues", ["invoices", "orders"])],
+        [queue_broker(OF_MAIL, Subscription("stock", "invoices", members=1, waiting=0), WAITING)],
+    ),
     "only-another-consumer-keeps-up": (
         [process(), process("mail", keeps_up=True)],
         [queue_broker(EMPTY, OF_MAIL, problem=PARTIAL)],
@@ -205,6 +221,24 @@ def test_a_previous_broker_is_ignored_only_after_a_whole_period_on_the_new_one(
     previous = Receiver("stock", "kafka", ["orders"], silent_seconds=old_days * DAY)
     receivers = [process(silent_seconds=new_days * DAY), previous]
     assert isinstance(find_period(engine, receivers, queue_broker(EMPTY)), result)
+
+
+def test_a_previous_broker_is_not_ignored_because_another_consumer_runs(engine: Engine) -> None:
+    previous = Receiver("mail", "kafka", ["orders"], silent_seconds=40 * DAY)
+    assert find_period(engine, [process(), previous], queue_broker(EMPTY)) == UncheckedBroker(previous)
+
+
+def test_the_oldest_message_of_any_broker_extends_the_period(engine: Engine) -> None:
+    def broker_with_topics(scheme: str, days: int) -> ResolvedBroker:
+        adapter = BrokerAdapter(oldest_message_age=lambda *_, timeout: days * DAY)
+        return ResolvedBroker(scheme, adapter, f"{scheme}://host")
+
+    ages = [("first", 40), ("second", 50), ("second", 70), ("second", 60), ("third", 45)]
+    receivers = [Receiver("stock", scheme, ["orders"]) for scheme, _ in ages]
+
+    period = find_period(engine, receivers, *starmap(broker_with_topics, ages))
+
+    assert round(period.keep / DAY) == 70 + REQUEUE_DAYS
 
 
 def test_a_database_clock_that_is_behind_does_not_shorten_the_period(

@@ -68,6 +68,24 @@ def test_hold_on_the_whole_destination_covers_every_key(outbox: SqlOutbox) -> No
         assert release_unheld_rows(connection, [(1, UNHELD_KEY), (1, 1)]) == 0
 
 
+def test_relay_releases_no_row_that_has_failed_or_that_another_hold_blocks(outbox: SqlOutbox) -> None:
+    """All rows have the same key. Only the first has lost its hold, and only partition 1 holds its destination."""
+    outbox.run(
+        "DELETE FROM pillarbox_parked WHERE partition_no = 1 OR id NOT BETWEEN 1000 AND 1004",
+        f"DELETE FROM pillarbox_hold WHERE key_hash <> {LONG_KEY}",
+        "UPDATE pillarbox_hold SET key_hash = -1 WHERE partition_no = 1",
+        "UPDATE pillarbox_hold SET destination_hash = 8 WHERE partition_no = 0",
+        "UPDATE pillarbox_parked SET destination_hash = 8 WHERE id = 1001",
+        "UPDATE pillarbox_parked SET state = 'DEAD' WHERE id = 1002",
+        "UPDATE pillarbox_parked SET state = 'DISCARDED' WHERE id = 1003",
+        "UPDATE pillarbox_parked SET state = 'SCHEDULED' WHERE id = 1004",
+    )
+
+    outbox.relay().store.repair_parked_rows([0, 1])
+
+    assert outbox.ordered_states() == ["RETRY", "HELD", "DEAD", "DISCARDED", "SCHEDULED"]
+
+
 def in_retry(connection: Connection) -> list[tuple[int, int]]:
     rows = connection.exec_driver_sql("SELECT partition_no, key_hash FROM pillarbox_parked WHERE state = 'RETRY'").all()
     return [(row[0], row[1]) for row in rows]

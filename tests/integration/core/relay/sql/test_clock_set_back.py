@@ -47,7 +47,9 @@ def test_only_a_relay_that_renews_its_registration_counts_as_running(outbox: Sql
 
 
 def test_a_retry_does_not_wait_for_the_clock_to_catch_up(outbox: SqlOutbox) -> None:
+    """A scheduled event does wait, because the application has chosen its time."""
     outbox.add([event(key="before"), event(key="after")])
+    outbox.schedule(event(key="scheduled"), 600)
     relay = outbox.relay()
     before, after = sorted(relay.read(), key=lambda delivery: delivery.key.id)
     relay.settle(parked=[park(before, "RETRY", 600)])

@@ -14,7 +14,9 @@ from sqlalchemy import Connection
 from sqlalchemy import event as sqlalchemy_event
 
 from pillarbox.core.outbox.sql import insert
+from pillarbox.core.relay.sql import mysql
 from pillarbox.core.relay.sql.store import SqlStore
+from pillarbox.core.relay.store import SettleResult
 from pillarbox_lab.conformance.store_harness import ManualRelay, event, hold_on, ordering_key_of, park
 from tests.support.outbox.sql_outbox import SqlOutbox
 
@@ -67,3 +69,40 @@ def test_held_events_of_many_keys_are_settled_with_linear_work(outbox: SqlOutbox
 
     assert [*outbox.states().values()] == ["SENT"] * KEYS
     assert not outbox.rows("SELECT 1 FROM pillarbox_hold")
+
+
+@pytest.mark.parametrize("is_repeated", [False, True], ids=["fast-path", "slow-path"])
+def test_settlement_that_needs_several_statements_for_each_step_is_complete(
+    outbox: SqlOutbox, monkeypatch: pytest.MonkeyPatch, is_repeated: bool
+) -> None:
+    """In the slow path, one delivery has already been settled."""
+    monkeypatch.setattr(mysql, "KEYS_PER_STATEMENT", 2)
+    outbox.add([event(key=str(key)) for key in range(10)])
+    relay = outbox.relay()
+    deliveries = relay.read()
+    sent, dead = deliveries[:5], deliveries[5:]
+    if is_repeated:
+        relay.settle(sent=sent[:1])
+
+    settled = relay.settle(
+        sent=sent,
+        parked=[park(delivery, "DEAD") for delivery in dead],
+        holds=[hold_on(delivery, "dead") for delivery in dead],
+    )
+
+    assert settled == SettleResult(5, 5)
+    assert sorted(outbox.states().values()) == ["DEAD"] * 5 + ["SENT"] * 5
+    assert len(relay.hold_modes()) == 5
+
+
+def test_each_of_many_holds_is_kept_only_for_its_own_rows(outbox: SqlOutbox) -> None:
+    outbox.add([event(key=str(key)) for key in range(KEYS)])
+    relay = outbox.relay()
+    deliveries = relay.read()
+    holds = [hold_on(delivery, "drain") for delivery in deliveries]
+    waiting = deliveries[::7]
+    relay.settle(parked=[park(delivery, "HELD") for delivery in waiting], holds=holds)
+
+    settled = relay.settle(freed=[*map(ordering_key_of, deliveries)])
+
+    assert list(settled.kept) == list(relay.hold_modes()) == sorted(map(ordering_key_of, waiting))

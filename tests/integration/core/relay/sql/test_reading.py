@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 
 import pytest
 from sqlalchemy import event as sqlalchemy_event
@@ -28,6 +29,35 @@ def test_a_delivery_to_a_destination_that_the_event_does_not_name_is_dangling(ou
     result = outbox.relay().store.read(ALL_PARTITIONS, 10, 10**6, ())
     assert [delivery.message.destination for delivery in result.deliveries] == ["orders"]
     assert [delivery.key.destination_no for delivery in result.dangling] == [1]
+
+
+@pytest.mark.parametrize("shared_outbox", ["mysql"], indirect=True)
+def test_rows_are_read_one_by_one_if_mysql_cannot_pack_them(outbox: SqlOutbox) -> None:
+    """The server returns NULL for a packed row that exceeds max_allowed_packet."""
+    row_ids = outbox.add([event(key=key) for key in ("held", "k", "k")], [Destination("audit", "all")])
+    outbox.delete_event_row(row_ids[-1])
+    read = partial(outbox.relay().store.read, ALL_PARTITIONS, 10, 10**6, [hash_of("held")])
+    expected = read()
+
+    def pack_as_null(_connection: object, _cursor: object, sql: str, parameters: object, *_: object) -> object:
+        return sql.replace("CONCAT_WS(X'FF'", "CONCAT_WS(NULL"), parameters
+
+    sqlalchemy_event.listen(outbox.relay_engine, "before_cursor_execute", pack_as_null, retval=True)
+    try:
+        assert read() == expected
+    finally:
+        sqlalchemy_event.remove(outbox.relay_engine, "before_cursor_execute", pack_as_null)
+
+
+def test_scheduled_events_with_the_same_time_become_ready_in_the_order_of_their_ids(outbox: SqlOutbox) -> None:
+    row_ids = [outbox.schedule(event(key="k"), 600) for _ in range(3)]
+    for row_id in reversed(row_ids):
+        outbox.run(f"UPDATE pillarbox_parked SET due_at = '2020-01-01' WHERE id = {row_id}")
+    relay = outbox.relay()
+
+    relay.store.move_due(relay.leases, 2)
+
+    assert [delivery.key.id for delivery in relay.read()] == row_ids[:2]
 
 
 @contextmanager

@@ -1,14 +1,18 @@
 """Which open transactions count as writers that the low watermark must wait for."""
 
+import re
 import time
 from contextlib import closing
+from functools import partial
 
 import pytest
 from sqlalchemy import create_engine, text
+from sqlalchemy import event as sqlalchemy_event
 from sqlalchemy.exc import DBAPIError
 
 from pillarbox.core.outbox.sql import insert
 from pillarbox.core.relay.sql.store import SqlStore
+from pillarbox.core.relay.watermark import HIDDEN_TRANSACTIONS
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox_lab.conformance.store_harness import event
 from services.access import DATABASES, unique
@@ -28,6 +32,24 @@ def test_a_transaction_that_only_reads_is_no_writer(outbox: SqlOutbox) -> None:
         other.execute(text("SELECT COUNT(*) FROM pillarbox_event")).all()
         other.execute(text("INSERT INTO business VALUES (1)"))
         assert relay.store.open_transactions() == frozenset()
+
+
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+def test_each_of_several_idle_writers_is_listed(outbox: SqlOutbox) -> None:
+    store = outbox.relay().store
+    own_name = {
+        "postgresql": "SELECT virtualtransaction FROM pg_locks WHERE pid = pg_backend_pid()",
+        "mysql": "SELECT CONCAT(trx_started, '') FROM information_schema.innodb_trx"
+        " WHERE trx_mysql_thread_id = CONNECTION_ID() AND trx_rows_modified > 0",
+    }[outbox.dialect]
+
+    with outbox.engine.connect() as first, outbox.engine.connect() as second:
+        names = set()
+        for writer in (first, second):
+            insert.insert(writer, [insert.build_row(event())])
+            names.add(wait_until(partial(writer.scalar, text(own_name)), interval=0.15))
+
+        assert names <= wait_until(store.open_transactions)
 
 
 @pytest.mark.matrix("each_case_and_database")
@@ -82,6 +104,42 @@ def test_stale_list_of_transactions_is_not_trusted(outbox: SqlOutbox) -> None:
         transactions = store.open_transactions()
         assert transactions is None or transactions
         writer.rollback()
+
+
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+def test_list_that_shows_an_earlier_query_of_the_relay_is_not_trusted(outbox: SqlOutbox) -> None:
+    if outbox.dialect == "postgresql":
+        pytest.skip("PostgreSQL keeps no such list")
+    store = outbox.relay().store
+    wait_until(lambda: store.open_transactions() is not None)
+    replaced: list[str] = []
+
+    def replace_marker(_connection: object, _cursor: object, sql: str, parameters: object, *_: object) -> object:
+        if "innodb_trx" in sql:
+            replaced.append(sql)
+        return re.sub(r"/\* \w+ \*/", "/* earlier */", sql), parameters
+
+    def has_listed_again() -> bool:
+        store.open_transactions()
+        return bool(replaced)
+
+    sqlalchemy_event.listen(outbox.relay_engine, "before_cursor_execute", replace_marker, retval=True)
+    try:
+        wait_until(has_listed_again)
+        assert store.open_transactions() is None
+    finally:
+        sqlalchemy_event.remove(outbox.relay_engine, "before_cursor_execute", replace_marker)
+
+
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+def test_list_of_one_node_among_several_primaries_is_not_trusted(
+    outbox: SqlOutbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if outbox.dialect == "postgresql":
+        pytest.skip("PostgreSQL has only one primary")
+    monkeypatch.setattr("pillarbox.core.relay.sql.mysql.is_multi_primary", lambda connection: True)
+
+    assert outbox.relay().store.open_transactions() == HIDDEN_TRANSACTIONS
 
 
 @pytest.mark.matrix("each_case_and_database")
