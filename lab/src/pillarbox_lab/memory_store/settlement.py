@@ -37,8 +37,8 @@ class MemorySettlement:
     tokens: Mapping[int, int]
     now: datetime
     vanished: list[DeliveryKey] = field(default_factory=list)  # deliveries whose row was deleted or discarded
-    # The (partition, row ID) of each delivery to park whose row was already moved, deleted or discarded. `write` skips
-    # a hold whose `head_id` is one of these, because that hold is obsolete or an earlier try has written it.
+    # The (row ID, destination hash) of each delivery to park whose row was already moved, deleted or discarded. `write`
+    # skips a hold whose head is one of these, because that hold is obsolete or an earlier try has written it.
     missing_heads: set[tuple[int, int]] = field(default_factory=set)
 
     def write(self, settlement: Settlement) -> SettleResult:
@@ -60,7 +60,7 @@ class MemorySettlement:
         for hold in settlement.holds:
             if (
                 hold.ordering_key.partition_no in self.tokens
-                and (hold.ordering_key.partition_no, hold.head_id) not in self.missing_heads
+                and (hold.head_id, hold.ordering_key.destination_hash) not in self.missing_heads
             ):
                 self._write_hold(hold)
 
@@ -109,7 +109,7 @@ class MemorySettlement:
             self.tables.parked[outcome.key] = row
             return True
 
-        self.missing_heads.add((outcome.key.partition_no, outcome.key.id))
+        self.missing_heads.add((outcome.key.id, outcome.ordering_key.destination_hash))
         current = self.tables.parked.get(outcome.key)
         if current is not None and (current.state, current.attempts, current.error) == (
             row.state,

@@ -3,6 +3,7 @@
 import pytest
 
 from pillarbox.core.relay.store import SettleResult
+from pillarbox.events.destination import Destination
 from pillarbox_lab.conformance.store_harness import event, hold_on, ordering_key_of, park
 from tests.support.outbox.sql_outbox import SqlOutbox
 from tests.support.relay.dead_letters import repair
@@ -41,3 +42,23 @@ def test_event_that_is_confirmed_after_it_was_skipped_gets_a_receipt(outbox: Sql
     assert repair(outbox.engine, "discard", key="a") == 1
     assert relay.settle(sent_parked=[head], freed=[ordering_key_of(head)]) == SettleResult(1, 0)
     assert list(outbox.states().values()) == ["SENT"]
+
+
+def test_discarding_one_delivery_of_an_event_does_not_unblock_its_other_destination(outbox: SqlOutbox) -> None:
+    """With its old hold, the next owner would publish the key's later events although the event is a dead letter."""
+    outbox.add([event(key="a")], [Destination("audit")])
+    relay = outbox.relay()
+    discarded, failed = deliveries = relay.read()
+    relay.settle(
+        parked=[park(delivery, "RETRY", 0.0) for delivery in deliveries],
+        holds=[hold_on(delivery, "backoff", 0.0) for delivery in deliveries],
+    )
+    assert repair(outbox.engine, "discard", destination="things") == 1
+
+    relay.settle(
+        parked_again=[park(delivery, "DEAD") for delivery in deliveries],
+        holds=[hold_on(delivery, "dead") for delivery in deliveries],
+    )
+
+    assert outbox.ordered_states() == ["DISCARDED", "DEAD"]
+    assert relay.hold_modes() == {ordering_key_of(discarded): "drain", ordering_key_of(failed): "dead"}
