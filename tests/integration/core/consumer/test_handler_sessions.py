@@ -287,16 +287,21 @@ class AuditedAsyncSession(AsyncSession):
         await super().commit()
 
 
-@on_main_drivers
+@on_sync_drivers
 def test_overridden_commit_runs_for_a_handler_that_does_not_commit(service: Service) -> None:
-    service.sessions.class_ = AuditedSession if isinstance(service.engine, Engine) else AuditedAsyncSession
+    service.sessions.class_ = AuditedSession
     service.consume(service.consumer(lambda session, event: write_effect(session, event.id, "written")))
     assert service.harness.notes() == ["written", "audit"]
 
 
 @on_async_drivers
-def test_overridden_commit_of_the_sync_session_class_runs_for_an_async_handler(service: Service) -> None:
-    service.sessions.configure(sync_session_class=AuditedSession)
+@pytest.mark.parametrize("overridden_class", ["async", "sync"])
+def test_overridden_commit_runs_for_an_async_handler(service: Service, overridden_class: str) -> None:
+    if overridden_class == "async":
+        service.sessions.class_ = AuditedAsyncSession
+    else:
+        service.sessions.configure(sync_session_class=AuditedSession)
+
     service.consume(service.consumer(lambda session, event: write_effect(session, event.id, "written")))
     assert service.harness.notes() == ["written", "audit"]
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from sqlalchemy import Connection, select, text
 from sqlalchemy.event import listen
-from sqlalchemy.exc import DBAPIError, IntegrityError
+from sqlalchemy.exc import DBAPIError, IntegrityError, NoResultFound
 from sqlalchemy.orm import Session
 from sqlalchemy.orm.exc import FlushError
 
@@ -187,6 +187,15 @@ def test_use_of_the_session_after_a_rollback_is_reported_as_that_rollback(sessio
         pytest.fail("The handler must not continue.")
 
 
+def test_handlers_own_error_from_sqlalchemy_survives_its_rollback(session: Session) -> None:
+    def handle() -> None:
+        session.rollback()
+        raise NoResultFound
+
+    with pytest.raises(NoResultFound), run_handler(session):
+        handle()
+
+
 def test_attempt_fails_if_an_overridden_commit_hides_a_rollback(connection: Connection) -> None:
     class ForgivingSession(Session):
         def commit(self) -> None:
@@ -329,3 +338,17 @@ def test_write_after_a_commit_is_refused_if_a_listener_would_replace_its_collect
         add(session)
         session.commit()
         add(session)
+
+
+@pytest.mark.filterwarnings("ignore:.*commits more than once")
+def test_second_commit_is_allowed_if_listeners_only_add_to_their_collected_changes(session: Session) -> None:
+    indexed = list[str]()
+    listen(session, "after_flush", lambda *_: session.info.setdefault("new", []).extend(session.new))
+    listen(session, "after_commit", lambda _: indexed.extend(row.note for row in session.info.pop("new")))
+
+    with run_handler(session):
+        for note in ("first", "second"):
+            add(session, note)
+            session.commit()
+
+    assert indexed == ["first", "second"]

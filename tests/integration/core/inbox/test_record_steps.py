@@ -136,6 +136,20 @@ def test_duplicate_is_not_reported_as_new_by_the_statements_that_check_for_holds
             assert read_records(connection, consumer) == dict.fromkeys(new_ids, "unfinished") | {duplicate: "applied"}
 
 
+@on_drivers("postgres-psycopg", "mysql-pymysql", "mariadb-pymysql")
+def test_record_that_is_newer_than_the_snapshot_is_a_duplicate(engine: Engine) -> None:
+    for level in ["REPEATABLE READ", "SERIALIZABLE"] if engine.name == "postgresql" else ["REPEATABLE READ"]:
+        consumer = uuid4().hex
+        with engine.connect().execution_options(isolation_level=level) as connection:
+            assert read_records(connection, consumer) == {}
+            with engine.begin() as other:
+                insert_records(other, consumer, ["b", "c"])
+
+            assert not insert_record(connection, consumer, "b")
+            assert start_records(connection, consumer, ["a", "c", "d"]) == {"a", "d"}
+            assert find_unfinished(connection, consumer, ["a", "d"]) == {"a", "d"}
+
+
 def test_trailing_space_is_refused_because_mysql_would_find_a_duplicate(connection: Connection) -> None:
     for start in list_starts(connection):
         for consumer, ids in [("stock", ["a "]), ("stock", ["a", "b "]), ("stock ", ["a"])]:

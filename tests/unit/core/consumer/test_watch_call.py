@@ -146,6 +146,29 @@ def test_write_is_noticed_after_the_session_has_left_a_connection_of_someone_els
         write(session)
 
 
+@pytest.mark.parametrize("has_pending_object", [False, True])
+def test_session_that_has_joined_a_connection_of_someone_else_stays_open(
+    session: Session, has_pending_object: bool
+) -> None:
+    with create_database().connect() as connection:
+        with watch():
+            read(session)
+            session.connection(bind_arguments={"bind": connection})
+            if has_pending_object:
+                add(session)
+
+        assert session.in_transaction()
+        session.close()
+
+
+def test_session_whose_tables_are_bound_to_a_connection_keeps_its_pending_objects() -> None:
+    with create_database().connect() as connection, Session(binds={Note: connection}) as session:
+        with watch():
+            add(session)
+
+        assert session.new
+
+
 def test_write_is_noticed_after_a_nested_call_has_ended(session: Session) -> None:
     with watch_failing_call():
         with watch():
