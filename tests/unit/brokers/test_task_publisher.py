@@ -219,15 +219,17 @@ def test_the_tasks_of_a_group_that_timed_out_go_singly_afterwards() -> None:
     assert outcomes == [Confirmed(), Confirmed(), Confirmed(), Unknown(reason)]
 
 
-def test_a_task_that_timed_out_does_not_stop_its_queues_later_tasks_again() -> None:
+@pytest.mark.parametrize("other_queue", ["mail", "reports"], ids=["same_queue", "other_queue"])
+def test_a_task_that_timed_out_does_not_stop_later_tasks_again(other_queue: str) -> None:
     def answer(task: Message) -> Outcome:
         if number_of(task) == 0:
             raise TimeoutError
         return Confirmed()
 
+    batch = [task(0, "mail"), task(1, other_queue), task(2, other_queue)]
     with closing(TaskPublisher(Shop(answer), timeout=FOREVER)) as publisher:
-        publisher.publish(tasks(3))
-        outcomes = publisher.publish(tasks(3))
+        publisher.publish(batch)
+        outcomes = publisher.publish(batch)
 
     assert list(map(type, outcomes)) == [Unknown, Confirmed, Confirmed]
 

@@ -42,7 +42,7 @@ _Route = tuple[str, str | None]
 """A destination and a routing key."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Queue:
     """The part of a batch that has one destination."""
 
@@ -59,7 +59,7 @@ class TaskBatch(MessageBatch):
         unordered: The indexes that were passed to ``publish``.
         can_group: Returns True if the application's client can send this task in a group.
         unanswered_ids: The IDs of the tasks that were in flight when outages began, starting with the oldest. One of
-            them may stall the connection again, so they are sent singly, and after their queue's other tasks.
+            them may stall the connection again, so they are sent singly, and after the other tasks of all queues.
     """
 
     def __init__(
@@ -84,17 +84,19 @@ class TaskBatch(MessageBatch):
                 self._queues[destination] = _Queue()
             self._queues[destination].waiting.append(index)
 
-        self._turns = deque(self._queues.values())
+        self._turns = list(self._queues.values())
 
     def next_group(self) -> list[int]:
         """Return the indexes of the next tasks to send, which have one destination. Return none if no task is left."""
-        while self._turns:
-            queue = self._turns.popleft()
-            if queue.waiting:
-                self._turns.append(queue)
-                return [queue.waiting.popleft() for _ in range(self._choose_group_size(queue))]
+        self._turns = [queue for queue in self._turns if queue.waiting]
+        if not self._turns:
+            return []
 
-        return []
+        queue = min(self._turns, key=lambda queue: self._unanswered_rank_of(queue.waiting[0]))
+        self._turns.remove(queue)
+        self._turns.append(queue)
+
+        return [queue.waiting.popleft() for _ in range(self._choose_group_size(queue))]
 
     def record_answers(self, group: list[int], outcomes: Sequence[Outcome]) -> None:
         """Record the broker's answer for each task of a group."""
@@ -240,8 +242,11 @@ class TaskBatch(MessageBatch):
         if self.ordering_key(index) is not None:
             return 0, ""
 
-        event_id = self.messages[index].event_id
-        return self._unanswered_ranks.get(event_id, 0), event_id
+        return self._unanswered_rank_of(index), self.messages[index].event_id
+
+    def _unanswered_rank_of(self, index: int) -> int:
+        """Return the task's position in ``unanswered_ids``, starting at 1, or 0 if it is not among them."""
+        return self._unanswered_ranks.get(self.messages[index].event_id, 0)
 
     def _queue_of(self, group: list[int]) -> _Queue:
         return self._queues[self.messages[group[0]].destination]
