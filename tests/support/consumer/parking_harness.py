@@ -25,14 +25,10 @@ LONGEST_BACKOFF_SECONDS = 20
 class UnreliableConnection(InboxConnection):
     """Raises or calls each of its attributes once, when the next transaction reaches that point."""
 
-    read_error: Exception | None = None
     error_before_commit: Exception | None = None
     error_after_commit: Exception | None = None
     after_commit: Callable[[], object] | None = None
-
-    def read(self, work: Callable[[Connection], T]) -> T:
-        self._reach("read_error")
-        return super().read(work)
+    before_write: Callable[[], object] | None = None
 
     def write(self, work: Callable[[Connection], T]) -> T:
         def work_and_fail(connection: Connection) -> T:
@@ -40,6 +36,7 @@ class UnreliableConnection(InboxConnection):
             self._reach("error_before_commit")
             return result
 
+        self._reach("before_write")
         result = super().write(work_and_fail)
         self._reach("after_commit")
         self._reach("error_after_commit")
@@ -77,8 +74,10 @@ class ParkingHarness:
         self.outage = DatabaseOutage("stock", self.clock.monotonic)
         skip_locked = engine.dialect.name != "sqlite"
         self.claimant = Claimant("stock", ["orders", "audit"], uuid4().hex, lease=3600, skip_locked=skip_locked)
-        claimer = HoldClaimer(self.context, self.claimant, self.queue, self.outage)
-        self.worker = ParkingWorker(self.context, self.claimant, claimer, self.queue, self.outage, self._run_callback)
+        self.claimer = HoldClaimer(self.context, self.claimant, self.queue, self.outage)
+        self.worker = ParkingWorker(
+            self.context, self.claimant, self.claimer, self.queue, self.outage, self._run_callback
+        )
 
         self.running: dict[str, Job] = {}
         self._acknowledged: list[str] = []

@@ -11,7 +11,13 @@ from sqlalchemy import Connection, Engine, insert
 
 from pillarbox.core.inbox import parking
 from pillarbox.core.inbox.claims import Release
-from pillarbox.core.inbox.deduplication_sql import ROWS_PER_STATEMENT, find_applied, insert_records, start_records
+from pillarbox.core.inbox.deduplication_sql import (
+    ROWS_PER_STATEMENT,
+    find_applied,
+    find_unfinished,
+    insert_records,
+    start_records,
+)
 from pillarbox.core.inbox.parking import NewEvent
 from pillarbox.db.schema import inbox_erasure
 from tests.support.consumer.parked_events import (
@@ -153,6 +159,7 @@ def test_erased_event_gets_a_finished_record_instead_of_being_stored(connection:
     assert process.park("abcd").stored == {"c", "d"}
 
     assert find_applied(connection, "stock", "abcd") == {"a", "b"}
+    assert find_unfinished(connection, "stock", "abcd") == {"c"}
     assert process.read_holds() == {KEY: ("cd", "due")}
 
 

@@ -11,9 +11,9 @@ import pytest
 from sqlalchemy import Engine, delete, insert, select, text, update
 from sqlalchemy.exc import OperationalError
 
-from pillarbox import FailurePolicy
+from pillarbox import FailurePolicy, Received
 from pillarbox.core.consumer.handlers.decoding import FailedEvent
-from pillarbox.core.consumer.handlers.registry import make_dead_letter_callback
+from pillarbox.core.consumer.handlers.registry import make_dead_letter_callback, make_handler
 from pillarbox.core.consumer.handlers.signatures import HandlerKind
 from pillarbox.core.consumer.parking.dead_letter_callback import NoConnectionError
 from pillarbox.core.consumer.parking.poison_detection import CRASHES_BEFORE_DEAD_LETTER
@@ -21,9 +21,11 @@ from pillarbox.core.consumer.scheduling.jobs import Done, NeedsRecord, Park
 from pillarbox.core.consumer.scheduling.workflow import SUCCESSOR_SECONDS
 from pillarbox.core.consumer.transactions import inbox_connection
 from pillarbox.core.inbox import parking
+from pillarbox.core.inbox.claims import Release
 from pillarbox.core.inbox.deduplication_sql import insert_records, start_records
 from pillarbox.core.inbox.parking import Failure, NewEvent, hash_event_id, hash_key
 from pillarbox.db.schema import inbox_erasure, inbox_event, inbox_hold, inbox_parked
+from pillarbox.support import faultpoints
 from tests.support.consumer.holds import Key
 from tests.support.consumer.parking_harness import ParkingHarness
 from tests.support.consumer.shared_database import shared_database
@@ -76,9 +78,13 @@ def new_events(*event_ids: str, failure: Failure | None = None) -> list[NewEvent
 def claim_parked(process: ParkingHarness, *event_ids: str) -> None:
     """Park events as another process would, and let this process claim them."""
     process.write(parking.park, new_events(*event_ids))
+    make_holds_due(process)
+    process.work_later()
+
+
+def make_holds_due(process: ParkingHarness) -> None:
     with process.engine.begin() as connection:
         connection.execute(update(inbox_hold).values(due_at=datetime(2020, 1, 1, tzinfo=UTC)))
-    process.work_later()
 
 
 def take_over(process: ParkingHarness, key: str) -> None:
@@ -138,6 +144,36 @@ def test_event_that_the_database_rejects_blocks_only_its_own_key(
     process.work_later()
     assert process.acknowledged() == event_ids
     assert process.parked() == ["a1 RETRY 1", "b1 RETRY 1", "b2 HELD 0", "c1 RETRY 1"]
+
+
+@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+def test_event_that_is_too_large_for_mysql_is_not_sent_with_the_other_writes(create_process: CreateProcess) -> None:
+    """MySQL would close the connection, which looks like an outage and stops all keys."""
+    process = create_process()
+    claim_parked(process, "c1")
+    process.receive("a1", "b1")
+    process.start()
+    for event_id in ("b1", "c1"):  # A release does not send its event again.
+        process.running[event_id].size = 1 << 30
+
+    for event_id in ("a1", "b1", "c1"):
+        process.end(event_id, Park(RETRY))
+    process.work()
+
+    assert (process.acknowledged(), process.parked()) == (["a1"], ["a1 RETRY 1", "c1 RETRY 1"])
+
+
+@with_row_locks
+def test_large_event_is_parked_on_postgresql_before_the_later_events_of_its_key(create_process: CreateProcess) -> None:
+    process = create_process()
+    process.receive("a1", "a2")
+    process.start()
+    process.running["a1"].size = 1 << 30
+
+    process.end("a1", Park(RETRY))
+    process.work()
+
+    assert (process.acknowledged(), process.parked()) == (["a1", "a2"], ["a1 RETRY 1", "a2 HELD 0"])
 
 
 def test_failures_behind_the_first_event_of_a_batch_are_stored_with_their_events(create_process: CreateProcess) -> None:
@@ -335,6 +371,24 @@ def test_claimed_event_starts_once_after_an_error(
     assert process.start() == process.acknowledged() == event_ids
 
 
+def test_claimed_event_starts_after_an_internal_error_that_follows_the_commit(create_process: CreateProcess) -> None:
+    def fail(point: str) -> None:
+        if point == "consumer.after-park":
+            raise TypeError
+
+    process = create_process(atomic=False)
+    process.receive("a1")
+
+    previous = faultpoints.attach(fail)
+    try:
+        process.work()
+    finally:
+        faultpoints.attach(previous)
+    process.work_later()
+
+    assert process.start() == ["a1"]
+
+
 def test_claim_whose_response_was_lost_is_not_used_after_a_takeover(create_process: CreateProcess) -> None:
     process = create_process(atomic=False)
     process.receive("a1", "b1")
@@ -380,6 +434,57 @@ def test_claim_for_a_lost_partition_is_released_with_a_delay_for_the_new_owner(c
 
     (hold,) = process.holds()
     assert (hold.claim, read_delay(hold), process.parked()) == ("", SUCCESSOR_SECONDS, ["a1 HELD 0"])
+
+
+# Claims on due holds
+
+
+@pytest.mark.parametrize("failure", [RETRY, DEAD], ids=["retry", "dead"])
+def test_hold_is_not_claimed_if_its_event_has_failed_in_another_process_since_the_search(
+    create_process: CreateProcess, database: Engine, failure: Failure
+) -> None:
+    def fail_in_other_process() -> None:
+        take_over(process, "a")
+        release = Release(hash_key("orders", "a"), failed=("a1", failure))
+        with database.begin() as connection:
+            replace(process.claimant, token="other").release(connection, [release])
+
+    process = create_process()
+    process.inbox.before_write = fail_in_other_process
+
+    claim_parked(process, "a1", "b1")
+
+    assert process.start() == ["b1"]
+
+
+def test_owner_of_an_expired_claim_gets_its_grace_period_again_after_an_outage(create_process: CreateProcess) -> None:
+    process = create_process()
+    grace_period = process.claimant.grace_period
+    process.write(parking.park, new_events("a1"))
+    take_over(process, "a")
+    make_holds_due(process)
+    process.work()
+
+    process.clock.advance(grace_period / 2)
+    process.outage.record_failure(ConnectionResetError())
+    process.outage.record_success()
+    process.clock.advance(grace_period / 2)
+    process.work_later()
+    assert process.start() == []
+
+    process.clock.advance(grace_period / 2)
+    process.work_later()
+    assert process.start() == ["a1"]
+
+
+def test_process_has_work_if_it_has_the_handler_that_an_event_waits_for(create_process: CreateProcess) -> None:
+    def handle(event: Received[Any]) -> None: ...
+
+    process = create_process()
+    process.write(parking.park, new_events("a1", failure=RETRY._replace(missing_handler="paid")))
+    process.context.handlers.add(make_handler("paid", handle, {}))
+
+    assert process.inbox.read(process.claimer.has_work)
 
 
 # Releases

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from sqlalchemy.exc import OperationalError
 
 from pillarbox import FailurePolicy, RetryPolicy
 from pillarbox.brokers.consuming import IncomingMessage
@@ -178,6 +179,26 @@ def test_event_is_not_dropped_if_it_has_an_effect_in_doubt_or_may_have_had_a_con
 
 
 @pytest.mark.parametrize(
+    ("read_error", "is_dropped"),
+    [
+        pytest.param(OperationalError("SELECT", None, Exception(1142, "denied")), True, id="table denied"),
+        pytest.param(OperationalError(None, None, Exception(1045, "denied")), False, id="login denied"),
+        pytest.param(OperationalError("SELECT", None, Exception(2013, "lost")), False, id="connection lost"),
+        pytest.param(RuntimeError(), False, id="connection hook"),
+    ],
+)
+def test_event_whose_effects_cannot_be_read_is_dropped_only_if_the_user_has_no_access_to_them(
+    read_error: Exception, is_dropped: bool
+) -> None:
+    def read(_: object) -> None:
+        raise read_error
+
+    outcome = create_handler(**DROP_ALL).after_handler_failure(create_job(), ValueError(), SimpleNamespace(read=read))
+
+    assert isinstance(outcome, Done if is_dropped else Park)
+
+
+@pytest.mark.parametrize(
     ("error", "atomic", "state", "may_be_outage"),
     [
         (ValueError(), True, "RETRY", False),
@@ -218,6 +239,14 @@ def test_failed_early_try_keeps_its_attempts_its_delay_and_its_place_in_the_key(
 
     assert summarize(outcome) == ("RETRY", 3, keep_order)
     assert outcome.failure.delay == 100
+
+
+def test_failed_early_try_waits_as_long_as_its_error_requests() -> None:
+    error = RetryLaterError("?", seconds=500)
+
+    outcome = create_handler().after_handler_failure(create_job(3, seconds_early=100), error, NO_EFFECTS)
+
+    assert (outcome.failure.delay, outcome.failure.min_delay) == (500, 500)
 
 
 def test_refused_call_holds_its_key_while_it_is_retried() -> None:
