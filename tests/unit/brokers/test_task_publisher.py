@@ -1,6 +1,7 @@
 """The publisher of tasks chooses their order and groups, and tells a bad task from a bad queue and from an outage."""
 
-from collections.abc import Callable, Iterator, Sequence
+import threading
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
 
@@ -17,6 +18,7 @@ from tests.support.fake_clock import FakeClock
 from tests.support.relay.applications import FakeApplication
 
 FULL = Rejected("the queue is full", scope="route")
+INVALID = Rejected("the row is not a task", scope="event", certain=True)
 NOT_TRIED = replace(FULL, certain=True)
 TEMPLATE = message(Topic("orders"))
 
@@ -36,6 +38,7 @@ class Shop(FakeApplication):
 
     def __init__(self, answer: Callable[[Message], Outcome] = lambda task: Confirmed()) -> None:
         self.groups: list[list[int]] = []
+        self.connections = 0
         self.is_down = False
         self._answer = answer
 
@@ -46,15 +49,16 @@ class Shop(FakeApplication):
     def connect(self, timeout: float) -> Iterator[Send]:
         if self.is_down:
             raise ConnectionResetError
+        self.connections += 1
         yield self._send
 
     def _send(self, group: Sequence[Message]) -> list[Outcome]:
         self.groups.append(list(map(number_of, group)))
         return list(map(self._answer, group))
 
-    def publish(self, batch: list[Message]) -> list[Outcome]:
+    def publish(self, batch: list[Message], unordered: Collection[int] = ()) -> list[Outcome]:
         with closing(TaskPublisher(self, timeout=FOREVER)) as publisher:
-            return publisher.publish(batch)
+            return publisher.publish(batch, unordered)
 
 
 def task(number: int, queue: str = "mail", size: int = 10, key: str | None = None) -> Message:
@@ -111,7 +115,76 @@ def test_the_tasks_of_a_key_go_singly_in_the_batchs_order_and_wait_for_a_refused
     assert shop.groups == [[4], [3], [2], [0]]
 
 
+@pytest.mark.parametrize("failure", [FULL, INVALID, Unknown("no answer", scope="event"), ConnectionResetError()])
+def test_each_kind_of_failure_withholds_all_later_tasks_of_only_its_key(failure: Outcome | Exception) -> None:
+    def answer(task: Message) -> Outcome:
+        if number_of(task) != 1:
+            return Confirmed()
+        if isinstance(failure, Exception):
+            raise failure
+        return failure
+
+    shop = Shop(answer)
+    batch = [task(number, key=key) for number, key in enumerate("aabaaa")]
+    batch[4] = batch[4]._replace(routing_key="other")
+
+    outcomes = shop.publish([*batch, task(6, "bills", key="a")], unordered=[5])
+
+    assert [number for number, outcome in enumerate(outcomes) if outcome == Confirmed()] == [0, 2, 5, 6]
+    assert list(map(type, outcomes[3:5])) == [Withheld, Withheld]
+    assert not {3, 4} & {number for group in shop.groups for number in group}
+
+
+def test_a_task_that_is_sent_again_stays_in_front_of_its_key() -> None:
+    def break_once(task: Message) -> Outcome:
+        if shop.connections == 1:
+            raise ConnectionResetError
+        return Confirmed()
+
+    shop = Shop(break_once)
+
+    assert shop.publish([task(number, key="a") for number in range(3)]) == [Confirmed()] * 3
+    assert shop.groups == [[0], [0], [1], [2]]
+
+
+def test_a_task_that_timed_out_stays_in_front_of_its_key_in_the_next_batch() -> None:
+    def time_out_once(task: Message) -> Outcome:
+        if shop.connections == 1:
+            raise TimeoutError
+        return Confirmed()
+
+    shop = Shop(time_out_once)
+    batch = [task(number, key="a") for number in range(2)]
+    with closing(TaskPublisher(shop, timeout=FOREVER)) as publisher:
+        publisher.publish(batch)
+        publisher.publish(batch)
+
+    assert shop.groups == [[0], [0], [1]]
+
+
 # Refusals
+
+
+@pytest.mark.parametrize("refused", [1, 2, 4])
+@pytest.mark.parametrize("refusal", [FULL, replace(FULL, scope="destination")], ids=["route", "destination"])
+def test_a_refusal_anywhere_in_a_group_belongs_to_its_task_and_replaces_the_connection(
+    refused: int, refusal: Rejected
+) -> None:
+    shop = Shop(lambda task: refusal if number_of(task) == refused else Confirmed())
+
+    outcomes = shop.publish(tasks(6)[::-1])
+
+    assert outcomes[::-1] == [refusal if number == refused else Confirmed() for number in range(6)]
+    assert (shop.groups, shop.connections) == ([[0], [1, 2, 3, 4], [5]], 2)
+
+
+def test_a_task_that_is_not_tried_is_not_overtaken_through_another_routing_key() -> None:
+    shop = Shop(lambda task: NOT_TRIED if task.routing_key is None else Confirmed())
+    skipped = [task(number, key=key) for number, key in enumerate("abc")]
+    others = [task(number, key=key)._replace(routing_key="other") for number, key in enumerate("bcd", start=3)]
+
+    assert shop.publish([*skipped, *others]) == [NOT_TRIED] * 5 + [Confirmed()]
+    assert shop.groups == [[0], [5]]
 
 
 @pytest.mark.parametrize("large", [{0}, {7}, {0, 1, 2, 3, 4, 5, 6, 7, 8, 9}, {5, 6, 7, 8, 9, 19}])
@@ -131,6 +204,18 @@ def test_the_smallest_task_does_not_overtake_another_one_of_its_key() -> None:
     large = [task(number, size=200, key=key) for number, key in enumerate("abcd")]
     shop.publish([*large, task(4, key="e", size=50), task(5, key="e", size=1)])
     assert shop.groups == [[0], [1], [2], [4], [3], [5]]
+
+
+@pytest.mark.parametrize("routing_key", [None, "other"])
+def test_neither_the_smallest_nor_the_newest_task_overtakes_its_key_on_any_route(routing_key: str | None) -> None:
+    shop = Shop(refuse_large)
+    large = [task(number, size=200, key=key) for number, key in enumerate("abcd")]
+    first = task(4, key="e", size=300 if routing_key is None else 50)._replace(routing_key=routing_key)
+
+    shop.publish([*large, task(6, key="f", size=150), first, task(5, key="e", size=1)])
+
+    sent = [number for (number,) in shop.groups]
+    assert 5 not in sent or 4 in sent[: sent.index(5)]
 
 
 def test_a_full_queue_costs_five_tries_and_delays_no_other_queue_or_routing_key() -> None:
@@ -202,6 +287,45 @@ def test_a_group_may_have_been_stored_if_its_broker_has_stopped() -> None:
     assert outcomes[:25] == [Confirmed()] * 25
     assert list(map(type, failures)) == [Unknown] * 100 + [Unavailable] * 9
     assert {failure.scope for failure in failures} == {"broker"}
+
+
+@pytest.mark.parametrize("ending", ["deadline", "refusal", "outage"])
+def test_an_interrupted_task_stays_unknown_if_it_is_not_sent_again(ending: str, clock: FakeClock) -> None:
+    def answer(task: Message) -> Outcome:
+        if number_of(task) == 0:
+            return Confirmed()
+        if shop.connections == 1:
+            raise ConnectionResetError
+        if ending == "outage":
+            raise TimeoutError
+        if ending == "refusal":
+            return NOT_TRIED
+        clock.advance(60)
+        return Confirmed()
+
+    shop = Shop(answer)
+    outcomes = shop.publish(tasks(6))
+
+    assert shop.groups == [[0], [1, 2, 3, 4], [1]]
+    assert list(map(type, outcomes[2:5])) == [Unknown] * 3
+    assert not isinstance(outcomes[5], Confirmed | Unknown)
+
+
+def test_a_late_confirmation_is_not_attributed_to_the_next_task() -> None:
+    has_timed_out = threading.Event()
+
+    def answer(task: Message) -> Outcome:
+        has_timed_out.wait(FOREVER)
+        return Confirmed() if number_of(task) == 0 else FULL
+
+    with closing(TaskPublisher(Shop(answer), timeout=0.2)) as publisher:
+        publisher.open()
+        (late,) = publisher.publish([task(0)])
+        has_timed_out.set()
+        (refused,) = publisher.publish([task(1)])
+
+    assert isinstance(late, Unknown)
+    assert refused != Confirmed()
 
 
 def test_the_tasks_of_a_group_that_timed_out_go_singly_afterwards() -> None:
