@@ -79,10 +79,13 @@ def assert_rejected(outcome: Outcome, scope: str) -> None:
 # Celery
 
 
-def test_a_task_is_persistent_and_needs_a_confirmation_whatever_celerys_settings_say(rabbitmq_url: str) -> None:
+@pytest.mark.parametrize("first_url", ["", "redis://127.0.0.1:1;"], ids=["one-url", "failover-from-redis"])
+def test_a_task_is_persistent_and_needs_a_confirmation_whatever_celerys_settings_say(
+    rabbitmq_url: str, first_url: str
+) -> None:
     queue = Queue("celery", queue_arguments={"x-max-length": 1, "x-overflow": "reject-publish"})
     settings = {"task_default_delivery_mode": "transient", "broker_transport_options": {"confirm_publish": False}}
-    with celery_app(rabbitmq_url, task_queues=[queue], **settings) as app:
+    with celery_app(first_url + rabbitmq_url, task_queues=[queue], **settings) as app:
         assert publish(app, celery_task(app)) == Confirmed()
         assert_rejected(publish(app, celery_task(app)), "route")
 
@@ -100,6 +103,29 @@ def test_only_a_broadcast_may_have_no_queue(rabbitmq_url: str) -> None:
 
             channel.queue_delete("celery")
             assert_rejected(*publisher.publish([delayed]), "route")
+
+
+@pytest.mark.parametrize(
+    "queue", ["news", Queue("urgent", Exchange("tasks", "topic"), "bill", max_priority=5)], ids=["broadcast", "object"]
+)
+def test_a_redirected_task_must_reach_its_new_queue(rabbitmq_url: str, queue: str | Queue) -> None:
+    with celery_app(rabbitmq_url, task_queues=[Queue("celery"), Broadcast("news")]) as app:
+        task = celery_task(app, queue=queue)._replace(destination="celery:shop/mail")
+        with open_channel(rabbitmq_url) as channel, open_publisher(app) as publisher:
+            assert publisher.publish([task]) == [Confirmed()]
+            assert channel.queue_delete("mail").method.message_count == 1
+
+            assert_rejected(*publisher.publish([task]), "route")
+
+
+def test_on_redis_each_task_of_a_batch_needs_a_binding(redis: OwnRedis) -> None:
+    with celery_app(redis.url, task_queues=[Queue("celery", Exchange("tasks", "topic"), routing_key="good")]) as app:
+        tasks = [celery_task(app, routing_key=key) for key in ("good", "good", "bad", "good")]
+        with open_publisher(app) as publisher:
+            outcomes = publisher.publish(tasks)
+
+    assert outcomes[2] != Confirmed()
+    assert redis.client.llen("celery") == outcomes.count(Confirmed()) > 0
 
 
 def test_a_task_reaches_each_queue_that_its_exchange_routes_to(redis: OwnRedis) -> None:

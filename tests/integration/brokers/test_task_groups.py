@@ -307,6 +307,38 @@ def test_an_unroutable_task_does_not_repeat_the_others_of_a_headers_exchange(eac
     assert confirmed == take_numbers(each_rabbitmq_url) == [n for n, region in enumerate(regions) if region == "eu"]
 
 
+@pytest.mark.parametrize("option", ["no_declare", "passive"])
+def test_a_task_for_a_delaying_exchange_does_not_exempt_the_others_of_its_group(rabbitmq_url: str, option: str) -> None:
+    """A delayed task needs no queue yet. The test server has no delaying exchange, but Pillarbox cannot know that."""
+    exchange = Exchange("amq.topic", "topic", **{option: True})
+    with create_app(rabbitmq_url, task_queues=[Queue("celery", exchange, routing_key="good")]) as app:
+        delayed = {"routing_key": "later", "headers": {"x-delay": 5_000}}
+        options = [{"routing_key": "good"}, delayed, {"routing_key": "bad"}, delayed]
+        outcomes = publish(app, [create_task(app, number, **chosen) for number, chosen in enumerate(options)])
+
+    assert list_confirmed(outcomes) == [0, 1, 3]
+
+
+@on_each_broker
+def test_rows_that_are_not_tasks_do_not_shift_the_answers_of_their_group(broker_url: str) -> None:
+    with create_app(broker_url) as app:
+        tasks = create_tasks(app, 12)
+        for number in (1, 3, 8, 11):
+            tasks[number] = tasks[number]._replace(headers="{}")
+        outcomes = publish(app, tasks)
+
+    assert list_confirmed(outcomes) == take_numbers(broker_url) == [0, 2, 4, 5, 6, 7, 9, 10]
+
+
+def test_a_task_that_cannot_be_encoded_does_not_shift_the_answers_of_later_tasks(rabbitmq_url: str) -> None:
+    with create_app(rabbitmq_url) as app, create_app("redis://127.0.0.1:1") as less_strict:
+        tasks = create_tasks(app, 3)
+        tasks += [create_task(less_strict, 3, priority=256), create_task(app, 4), create_task(app, 5)]
+        outcomes = publish(app, tasks)
+
+    assert list_confirmed(outcomes) == sorted(set(take_numbers(rabbitmq_url))) == [0, 1, 2, 4, 5]
+
+
 def test_a_task_that_closes_the_channel_fails_alone(each_rabbitmq_url: str) -> None:
     with create_app(each_rabbitmq_url) as app:
         tasks = create_tasks(app, 20)
@@ -341,6 +373,17 @@ def test_no_task_of_a_group_is_confirmed_if_redis_runs_out_of_memory(redis: OwnR
     redis.client.config_set("maxmemory", 0)
     assert set(list_confirmed(outcomes)) <= set(take_numbers(redis.url))
     assert outcomes[-1].scope == "broker"
+
+
+@needs_batches
+def test_a_task_that_redis_refuses_within_a_group_is_not_confirmed(redis: OwnRedis) -> None:
+    key_of_priority_9 = "celery\x06\x169"
+    with create_app(redis.url) as app:
+        tasks = [create_task(app, number, priority=9 if number == 2 else 0) for number in range(6)]
+        outcomes = publish(app, tasks, lambda: redis.client.set(key_of_priority_9, "not a list"))
+
+    redis.client.delete(key_of_priority_9)
+    assert set(list_confirmed(outcomes)) <= set(take_numbers(redis.url)) - {2}
 
 
 @needs_batches

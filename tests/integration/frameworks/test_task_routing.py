@@ -306,6 +306,7 @@ def test_what_a_relay_cannot_send_waits_with_a_remedy_while_the_rest_continues(
         ("memory://", "Set Celery's broker_url"),
         (f"{UNREACHABLE};memory://", "Set Celery's broker_url"),
         ("confluentkafka://127.0.0.1:1", "transport for Kafka, which does not check the broker's answer"),
+        (f"{UNREACHABLE};confluentkafka://127.0.0.1:1", "transport for Kafka"),
     ],
 )
 def test_tasks_for_an_unusable_broker_wait_while_events_continue(
