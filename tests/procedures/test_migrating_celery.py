@@ -1,13 +1,13 @@
 """The Celery guide and the migration from ``on_commit`` work as written, with Django and a real worker."""
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from services.waiting import wait_until
 from tests.support.frameworks.celery_project import CeleryProject
-from tests.support.servers.redis_server import OwnRedis, own_redis
+from tests.support.frameworks.task_fixtures import redis as redis
+from tests.support.servers.redis_server import OwnRedis
 
 MIGRATION = "migrate-from-on-commit"
 RELAY = ("manage.py", "pillarbox", "relay")
@@ -25,12 +25,6 @@ with transaction.atomic():
     delay(bill.si(101) | bill.si(102))
     delay(bill.s(103).set(countdown=1))
 """
-
-
-@pytest.fixture
-def redis(redis_url: str) -> Iterator[OwnRedis]:
-    with own_redis() as server:
-        yield server
 
 
 def follow_migration_guide(project: CeleryProject) -> None:

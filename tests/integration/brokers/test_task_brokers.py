@@ -1,14 +1,10 @@
 """A task counts as sent only if its own queue, on its application's own broker, has stored it."""
 
-from collections.abc import Iterator
 from contextlib import closing
-from datetime import UTC, datetime
 from typing import Any
-from uuid import uuid4
 
 import dramatiq
 import pytest
-from celery import Celery
 from dramatiq.brokers.rabbitmq import RabbitmqBroker
 from dramatiq.brokers.redis import RedisBroker
 from kombu import Exchange, Queue
@@ -22,29 +18,12 @@ from pillarbox.brokers.tasks.discovery import load_applications
 from pillarbox.brokers.tasks.publisher import TaskPublisher
 from pillarbox.core.relay.sql.broker_registry import is_same_task_broker
 from pillarbox.errors import AccessDeniedError
-from pillarbox.events.event import to_message
-from pillarbox.frameworks.celery.capture import capture_events
 from pillarbox.frameworks.dramatiq import configure
 from pillarbox_lab.conformance.publisher_harness import message
 from tests.support.docs.broker_tools import open_channel
-from tests.support.servers.redis_server import OwnRedis, own_redis
-
-
-@pytest.fixture
-def redis(redis_url: str) -> Iterator[OwnRedis]:
-    with own_redis() as server:
-        yield server
-
-
-def celery_app(url: str, **settings: object) -> Celery:
-    app = Celery("shop", broker=url, set_as_current=False, fixups=[])
-    app.conf.update(settings)
-    return app
-
-
-def celery_task(app: Celery, **options: object) -> Message:
-    _, (outgoing,) = capture_events(app.signature("bill", **options))
-    return to_message(outgoing.event, outgoing.to, event_id=uuid4(), occurred_at=datetime.now(UTC))
+from tests.support.frameworks.celery_tasks import create_app, create_task
+from tests.support.frameworks.task_fixtures import redis as redis
+from tests.support.servers.redis_server import OwnRedis
 
 
 def dramatiq_broker(url: str, **options: Any) -> dramatiq.Broker:
@@ -85,9 +64,9 @@ def test_a_task_is_persistent_and_needs_a_confirmation_whatever_celerys_settings
 ) -> None:
     queue = Queue("celery", queue_arguments={"x-max-length": 1, "x-overflow": "reject-publish"})
     settings = {"task_default_delivery_mode": "transient", "broker_transport_options": {"confirm_publish": False}}
-    with celery_app(first_url + rabbitmq_url, task_queues=[queue], **settings) as app:
-        assert publish(app, celery_task(app)) == Confirmed()
-        assert_rejected(publish(app, celery_task(app)), "route")
+    with create_app(first_url + rabbitmq_url, task_queues=[queue], **settings) as app:
+        assert publish(app, create_task(app)) == Confirmed()
+        assert_rejected(publish(app, create_task(app)), "route")
 
     with open_channel(rabbitmq_url) as channel:
         _, properties, _ = channel.basic_get("celery")
@@ -95,11 +74,11 @@ def test_a_task_is_persistent_and_needs_a_confirmation_whatever_celerys_settings
 
 
 def test_only_a_broadcast_may_have_no_queue(rabbitmq_url: str) -> None:
-    with celery_app(rabbitmq_url, task_queues=[Queue("celery"), Broadcast("news")]) as app:
-        delayed = celery_task(app, headers={"x-delay": 5_000})  # The default exchange ignores this header.
+    with create_app(rabbitmq_url, task_queues=[Queue("celery"), Broadcast("news")]) as app:
+        delayed = create_task(app, headers={"x-delay": 5_000})  # The default exchange ignores this header.
         with open_channel(rabbitmq_url) as channel, open_publisher(app) as publisher:
             channel.exchange_declare("news", "fanout", durable=True)
-            assert publisher.publish([celery_task(app, queue="news"), delayed]) == [Confirmed()] * 2
+            assert publisher.publish([create_task(app, queue="news"), delayed]) == [Confirmed()] * 2
 
             channel.queue_delete("celery")
             assert_rejected(*publisher.publish([delayed]), "route")
@@ -109,8 +88,8 @@ def test_only_a_broadcast_may_have_no_queue(rabbitmq_url: str) -> None:
     "queue", ["news", Queue("urgent", Exchange("tasks", "topic"), "bill", max_priority=5)], ids=["broadcast", "object"]
 )
 def test_a_redirected_task_must_reach_its_new_queue(rabbitmq_url: str, queue: str | Queue) -> None:
-    with celery_app(rabbitmq_url, task_queues=[Queue("celery"), Broadcast("news")]) as app:
-        task = celery_task(app, queue=queue)._replace(destination="celery:shop/mail")
+    with create_app(rabbitmq_url, task_queues=[Queue("celery"), Broadcast("news")]) as app:
+        task = create_task(app, queue=queue)._replace(destination="celery:shop/mail")
         with open_channel(rabbitmq_url) as channel, open_publisher(app) as publisher:
             assert publisher.publish([task]) == [Confirmed()]
             assert channel.queue_delete("mail").method.message_count == 1
@@ -119,8 +98,8 @@ def test_a_redirected_task_must_reach_its_new_queue(rabbitmq_url: str, queue: st
 
 
 def test_on_redis_each_task_of_a_batch_needs_a_binding(redis: OwnRedis) -> None:
-    with celery_app(redis.url, task_queues=[Queue("celery", Exchange("tasks", "topic"), routing_key="good")]) as app:
-        tasks = [celery_task(app, routing_key=key) for key in ("good", "good", "bad", "good")]
+    with create_app(redis.url, task_queues=[Queue("celery", Exchange("tasks", "topic"), routing_key="good")]) as app:
+        tasks = [create_task(app, routing_key=key) for key in ("good", "good", "bad", "good")]
         with open_publisher(app) as publisher:
             outcomes = publisher.publish(tasks)
 
@@ -130,22 +109,22 @@ def test_on_redis_each_task_of_a_batch_needs_a_binding(redis: OwnRedis) -> None:
 
 def test_a_task_reaches_each_queue_that_its_exchange_routes_to(redis: OwnRedis) -> None:
     queues = [Queue(name, Exchange("tasks", "topic"), routing_key="bill") for name in ("audit", "billing")]
-    with celery_app(redis.url, task_queues=queues) as app:
+    with create_app(redis.url, task_queues=queues) as app:
         for queue in queues:  # The first task declares the queue `audit`, which then gets the second one too.
-            assert publish(app, celery_task(app, queue=queue.name)) == Confirmed()
+            assert publish(app, create_task(app, queue=queue.name)) == Confirmed()
 
     assert (redis.client.llen("audit"), redis.client.llen("billing")) == (2, 1)
 
 
 def test_a_task_waits_if_the_relays_application_lacks_its_queue(redis: OwnRedis) -> None:
-    with celery_app(redis.url) as newer, celery_app(redis.url, task_create_missing_queues=False) as older:
-        assert_rejected(publish(older, celery_task(newer, queue="mail")), "destination")
+    with create_app(redis.url) as newer, create_app(redis.url, task_create_missing_queues=False) as older:
+        assert_rejected(publish(older, create_task(newer, queue="mail")), "destination")
 
 
 @pytest.mark.parametrize("setting", ["maxmemory", "min-replicas-to-write"])
 def test_a_redis_that_refuses_all_writes_has_an_outage(redis: OwnRedis, setting: str) -> None:
-    with celery_app(redis.url) as app:
-        for target, task in [(app, celery_task(app)), (dramatiq_broker(redis.url), dramatiq_task())]:
+    with create_app(redis.url) as app:
+        for target, task in [(app, create_task(app)), (dramatiq_broker(redis.url), dramatiq_task())]:
             with open_publisher(target) as publisher:
                 publisher.open()
                 redis.client.config_set(setting, 1)
@@ -159,11 +138,11 @@ def test_a_redis_key_of_the_wrong_type_stops_only_its_queue(redis: OwnRedis) -> 
     redis.client.mset({"celery": "text", "dramatiq:default": "text"})
 
     assert_rejected(publish(dramatiq_broker(redis.url), dramatiq_task()), "route")
-    with celery_app(redis.url) as app:
-        assert_rejected(publish(app, celery_task(app)), "route")
+    with create_app(redis.url) as app:
+        assert_rejected(publish(app, create_task(app)), "route")
 
 
-@pytest.mark.parametrize("create", [celery_app, dramatiq_broker])
+@pytest.mark.parametrize("create", [create_app, dramatiq_broker])
 @pytest.mark.parametrize("server", ["redis", "rabbitmq"])
 def test_a_wrong_password_is_reported_as_denied_access(create: Any, server: str, request: Any) -> None:
     url = make_url(request.getfixturevalue(f"{server}_url")).set(username="nobody", password="wrong", query={})
@@ -217,7 +196,7 @@ def identify(app: object) -> BrokerIdentity:
     return application.identity
 
 
-@pytest.mark.parametrize("create", [celery_app, dramatiq_broker])
+@pytest.mark.parametrize("create", [create_app, dramatiq_broker])
 def test_another_host_port_database_or_virtual_host_is_another_broker(create: Any) -> None:
     urls = [f"{scheme}://{place}" for scheme in ("redis", "amqp") for place in ("a:1/1", "b:1/1", "a:2/1", "a:1/2")]
     brokers = {url: identify(create(url)) for url in urls}
@@ -228,7 +207,7 @@ def test_another_host_port_database_or_virtual_host_is_another_broker(create: An
 
 @pytest.mark.parametrize("option", ["master_name", "region", "queue_name_prefix"])
 def test_a_celery_option_that_selects_other_queues_makes_another_broker(option: str) -> None:
-    apps = [celery_app("redis://a", broker_transport_options={option: value}) for value in ("live", "staging")]
+    apps = [create_app("redis://a", broker_transport_options={option: value}) for value in ("live", "staging")]
     assert not is_same_task_broker(*map(identify, apps))
 
 
@@ -239,6 +218,6 @@ def test_another_dramatiq_namespace_or_socket_is_another_broker() -> None:
 
 
 def test_one_common_failover_url_is_the_same_broker_unless_the_type_differs() -> None:
-    recorded = identify(celery_app("amqp://a;amqp://b"))
-    assert is_same_task_broker(recorded, identify(celery_app("amqp://c;amqp://b")))
+    recorded = identify(create_app("amqp://a;amqp://b"))
+    assert is_same_task_broker(recorded, identify(create_app("amqp://c;amqp://b")))
     assert not is_same_task_broker(recorded, recorded._replace(type="sqs"))

@@ -28,18 +28,13 @@ from pillarbox_lab.proxy import FaultProxy
 from services.waiting import wait_until
 from tests.support.deadlines import FOREVER
 from tests.support.docs.broker_tools import open_channel
-from tests.support.relay.outbox_harness import FAST_SETTINGS, OutboxHarness, open_outbox_harness
+from tests.support.frameworks.task_fixtures import harness as harness
+from tests.support.relay.outbox_harness import FAST_SETTINGS, OutboxHarness
 from tests.support.relay_intervals import with_intervals
 from tests.support.servers.redis_server import OwnRedis, own_redis, own_sentinel
 
 CLIENT_TIMEOUT = 1.2
 """The applications' own timeout. It is longer than the relay waits for a connection before it continues."""
-
-
-@pytest.fixture
-def harness(sqlite_url: str) -> Iterator[OutboxHarness]:
-    with open_outbox_harness(sqlite_url) as harness:
-        yield harness
 
 
 @pytest.fixture

@@ -8,7 +8,6 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
-from datetime import UTC, datetime
 from urllib.parse import urlsplit
 from uuid import uuid4
 
@@ -21,17 +20,18 @@ from pillarbox import RelaySettings, relay_for
 from pillarbox.brokers import Confirmed, Message, Outcome, Rejected
 from pillarbox.brokers.tasks.celery import CeleryApplication
 from pillarbox.brokers.tasks.publisher import Send, TaskPublisher
-from pillarbox.events.event import to_message
 from pillarbox.frameworks.celery import delay
-from pillarbox.frameworks.celery.capture import capture_events
 from pillarbox_lab.proxy import FaultProxy
 from services.waiting import wait_until
 from tests.support.deadlines import FOREVER
 from tests.support.docs.broker_tools import open_channel
 from tests.support.fake_clock import FakeClock
-from tests.support.relay.outbox_harness import FAST_SETTINGS, OutboxHarness, open_outbox_harness
+from tests.support.frameworks.celery_tasks import create_app, create_task
+from tests.support.frameworks.task_fixtures import harness as harness
+from tests.support.frameworks.task_fixtures import redis as redis
+from tests.support.relay.outbox_harness import FAST_SETTINGS, OutboxHarness
 from tests.support.relay_intervals import with_intervals
-from tests.support.servers.redis_server import OwnRedis, own_redis
+from tests.support.servers.redis_server import OwnRedis
 from tests.support.servers.sqs_server import Queues
 
 needs_batches = pytest.mark.skipif(not hasattr(Producer, "batch"), reason="Kombu 5.7 has added batches for Redis")
@@ -41,18 +41,6 @@ needs_batches = pytest.mark.skipif(not hasattr(Producer, "batch"), reason="Kombu
 def stopped_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a batch from running out of time on a busy machine."""
     monkeypatch.setattr("pillarbox.brokers.tasks.publisher.time", FakeClock())
-
-
-@pytest.fixture
-def harness(sqlite_url: str) -> Iterator[OutboxHarness]:
-    with open_outbox_harness(sqlite_url) as harness:
-        yield harness
-
-
-@pytest.fixture
-def redis(redis_url: str) -> Iterator[OwnRedis]:
-    with own_redis() as server:
-        yield server
 
 
 @pytest.fixture
@@ -66,17 +54,6 @@ def broker_url(request: pytest.FixtureRequest) -> str:
 on_each_broker = pytest.mark.parametrize(
     "broker_url", [pytest.param("redis", marks=needs_batches), "rabbitmq", "rabbitmq4"], indirect=True
 )
-
-
-def create_app(url: str, **settings: object) -> Celery:
-    app = Celery("shop", broker=url, set_as_current=False, fixups=[])
-    app.conf.update(settings)
-    return app
-
-
-def create_task(app: Celery, number: int, **options: object) -> Message:
-    _, (outgoing,) = capture_events(app.signature("bill", (number,), **options))
-    return to_message(outgoing.event, outgoing.to, event_id=uuid4(), occurred_at=datetime.now(UTC))
 
 
 def create_tasks(app: Celery, count: int, **options: object) -> list[Message]:

@@ -26,10 +26,10 @@ from pillarbox import errors, relay_for
 from pillarbox.brokers import Confirmed, Rejected
 from pillarbox.brokers.tasks.celery import CeleryApplication
 from pillarbox.brokers.tasks.publisher import TaskPublisher
-from pillarbox.events.event import to_message
 from pillarbox.frameworks.celery import delay
 from pillarbox.frameworks.celery.capture import capture_events
 from services.waiting import wait_until
+from tests.support.frameworks.celery_tasks import capture_message
 from tests.support.frameworks.serving import count
 from tests.support.frameworks.workers import installed_engine
 from tests.support.servers.redis_server import own_redis
@@ -416,8 +416,7 @@ def test_an_option_that_the_relay_could_not_send_is_refused_at_the_call(
 
 
 def test_a_row_cannot_change_how_the_relay_publishes(rabbitmq: Broker) -> None:
-    _, (outgoing,) = capture_events(rabbitmq.bill())
-    task = to_message(outgoing.event, outgoing.to, event_id=uuid4(), occurred_at=PAST)
+    task = capture_message(rabbitmq.bill())
 
     def with_options(options: object) -> Any:
         return task._replace(headers=json.dumps({"celeryOptions": json.dumps(options)}))

@@ -45,6 +45,9 @@ from services.waiting import wait_until
 from tests.support.cli.fixtures import inline as inline
 from tests.support.cli.processes import Finished, Inline
 from tests.support.docs.broker_tools import open_channel
+from tests.support.frameworks import celery_tasks
+from tests.support.frameworks.task_fixtures import harness as harness
+from tests.support.frameworks.task_fixtures import redis as redis
 from tests.support.relay.outbox_harness import FAST_SETTINGS, OutboxHarness, findings, open_outbox_harness
 from tests.support.relay.running import running
 from tests.support.relay_intervals import with_intervals
@@ -57,25 +60,11 @@ CreateApp = Callable[..., Celery]
 
 
 @pytest.fixture
-def harness(sqlite_url: str) -> Iterator[OutboxHarness]:
-    with open_outbox_harness(sqlite_url) as harness:
-        yield harness
-
-
-@pytest.fixture
-def redis(redis_url: str) -> Iterator[OwnRedis]:
-    with own_redis() as server:
-        yield server
-
-
-@pytest.fixture
 def create_app() -> Iterator[CreateApp]:
     with ExitStack() as stack:
 
         def create(name: str, url: object, **settings: object) -> Celery:
-            app = Celery(name, broker=url, set_as_current=False, fixups=[])
-            app.conf.update(settings)
-            return stack.enter_context(app)
+            return stack.enter_context(celery_tasks.create_app(url, name, **settings))
 
         yield create
 

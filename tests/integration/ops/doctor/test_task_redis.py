@@ -1,6 +1,6 @@
 """The doctor checks the Redis of a task broker, as it does that of the broker for events."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -15,16 +15,11 @@ from pillarbox.support.config import Config
 from pillarbox_lab.proxy import FaultProxy
 from services.redis import ping
 from services.waiting import wait_until
+from tests.support.frameworks.task_fixtures import redis as redis
 from tests.support.ops.doctor import DoctorHarness, evidence_text, on
 from tests.support.servers.redis_server import OwnRedis, own_redis
 
 pytestmark = on("sqlite")
-
-
-@pytest.fixture
-def redis(redis_url: str) -> Iterator[OwnRedis]:
-    with own_redis() as server:
-        yield server
 
 
 def celery_app(url: str, **transport_options: str) -> Celery:
