@@ -122,6 +122,17 @@ def test_refused_messages_are_not_stored_and_do_not_shift_the_positions_of_the_o
     assert_stored(topics, [batch[index] for index in (0, 1, 4)], [outcomes[index] for index in (0, 1, 4)])
 
 
+@on("mysql")
+def test_a_message_that_escaping_could_make_too_large_for_mysql_is_rejected(topics: Topics, database_url: str) -> None:
+    [(packet,)] = topics.database.query("SELECT @@max_allowed_packet")
+
+    with closing(DatabasePublisher(f"database+{database_url}", max_record_bytes=packet)) as publisher:
+        (outcome,) = publisher.publish([message(Topic("orders"), payload=bytes(packet // 2))])
+
+    assert isinstance(outcome, Rejected)
+    assert "max_allowed_packet" in outcome.reason
+
+
 @pytest.mark.matrix("each_case_and_database")
 @on("sqlite", "postgres", "mysql")
 def test_a_batch_that_fails_at_any_step_leaves_nothing(

@@ -28,11 +28,12 @@ KEYS = ("a", "b")
 
 
 class Database(BrokerDatabase):
-    """Runs a test's action once: before the next statement that contains a text, or after the next transaction."""
+    """Runs a test's action once: before the next statement that contains a text, or around the next commit."""
 
     def __init__(self, url: str) -> None:
         super().__init__(url, timeout=60)
         self.before: dict[str, Callable[[], object]] = {}
+        self.before_commit: list[Callable[[], object]] = []
         self.after_commit: list[Callable[[], object]] = []
 
     def query(self, sql: str, *parameters: object, periodic: bool = False) -> Sequence[tuple[Any, ...]]:
@@ -44,7 +45,13 @@ class Database(BrokerDatabase):
         return super().execute(sql, *parameters, periodic=periodic)
 
     def write(self, work: Callable[[Connection], T]) -> T:
-        result = super().write(work)
+        def work_and_act(connection: Connection) -> T:
+            result = work(connection)
+            if self.before_commit:
+                self.before_commit.pop()()
+            return result
+
+        result = super().write(work_and_act)
         if self.after_commit:
             self.after_commit.pop()()
         return result
@@ -297,12 +304,16 @@ def test_a_missing_offset_is_added_without_changing_the_others(database: Databas
     assert [part.next_offset for part in used_partitions(database.join())] == [2, 0]
 
 
-def test_a_member_that_joins_again_has_a_new_id_and_removes_only_its_earlier_rows(database: Database) -> None:
+@pytest.mark.parametrize("has_committed", [True, False], ids=["response-lost", "commit-lost"])
+def test_a_member_that_joins_again_has_a_new_id_and_removes_only_its_earlier_rows(
+    database: Database, has_committed: bool
+) -> None:
     peer = database.join(topics=["refunds"])
     member = database.join()
     first_id = member.id
     member.reset()
-    database.after_commit.append(lose_connection)
+    actions = database.after_commit if has_committed else database.before_commit
+    actions.append(lose_connection)
     with pytest.raises(BrokerUnavailableError):
         member.heartbeat()
 
@@ -377,6 +388,8 @@ def test_only_an_expired_lease_that_was_watched_for_the_grace_period_is_removed(
     running = database.join()
     just_expired = database.join()
     member = database.join()
+    almost_expired = database.dialect.now_plus(str(-0.7 * LEASE))
+    database.execute(f"UPDATE pillarbox_broker_member SET renewed_at = {almost_expired}")
     database.expire(abandoned)
 
     member.heartbeat()

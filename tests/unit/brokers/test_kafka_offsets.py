@@ -49,6 +49,7 @@ def test_each_partition_stops_at_its_own_first_unacknowledged_message(tracker: P
     assert tracker.finish([first[2], second[0], *refunds, second[2], first[1]]) == {FIRST: 0, SECOND: 8, REFUNDS: 2}
     assert tracker.finish([first[0], second[1]]) == {FIRST: 3, SECOND: 12}
     assert [tracker.owns(position) for position in second] == [False, False, False, True]
+    assert second[-1].partition.first_offset == 5
 
 
 def test_revoked_partitions_deliver_and_commit_nothing(tracker: PartitionTracker) -> None:
