@@ -493,26 +493,27 @@ def test_process_has_work_if_it_has_the_handler_that_an_event_waits_for(create_p
 @pytest.mark.parametrize(
     ("outcome", "parked", "recorded"),
     [
-        pytest.param(Done(), ["a3 HELD 0"], ["a1"], id="lost commit"),
+        pytest.param(Done(), ["a4 HELD 0"], ["a1"], id="lost commit"),
         pytest.param(Done(is_dropped=True), [], ["a1"], id="dropped"),
-        pytest.param(NeedsRecord(), [], ["a1", "a3"], id="without a transaction"),
-        pytest.param(Park(RETRY), ["a3 RETRY 1"], ["a1"], id="failed"),
-        pytest.param(Park(), ["a3 HELD 0"], ["a1"], id="not started"),
+        pytest.param(NeedsRecord(), [], ["a1", "a4"], id="without a transaction"),
+        pytest.param(Park(RETRY), ["a4 RETRY 1"], ["a1"], id="failed"),
+        pytest.param(Park(), ["a4 HELD 0"], ["a1"], id="not started"),
     ],
 )
 def test_release_stores_the_earlier_events_of_the_claim_with_each_outcome_of_its_last_event(
     create_process: CreateProcess, outcome: Any, parked: list[str], recorded: list[str]
 ) -> None:
     process = create_process()
-    claim_parked(process, "a1", "a2", "a3")
+    claim_parked(process, "a1", "a2", "a3", "a4")
     process.write(insert_records, ["a1"])
 
     process.end("a1", Done())
     process.end("a2", Done(is_dropped=True))
-    process.end("a3", outcome)
+    process.end("a3", Done())  # A failover has lost its commit.
+    process.end("a4", outcome)
     process.work()
 
-    assert (process.parked(), process.recorded()) == (parked, recorded)
+    assert (process.parked(), process.recorded()) == (["a3 HELD 0", *parked], recorded)
     assert not any(hold.claim for hold in process.holds())
 
 
