@@ -94,6 +94,16 @@ def test_end_of_an_outage_does_not_shorten_the_backoff_of_an_event_that_failed_a
     assert [hold.mode for hold in holds.due(1.0, 10)] == ["outage"]
 
 
+def test_reconnect_retries_only_the_holds_that_wait_for_the_broker() -> None:
+    outage = backoff_hold(1, 9.0)._replace(mode="outage", cause="broker-unavailable")
+    holds = Holds([backoff_hold(2, 9.0), backoff_hold(3, 9.0)._replace(mode="outage", cause="unroutable")], 0.0)
+    holds.put(outage, 0.0)
+
+    holds.make_due({"broker-unavailable"}, now=0.0)
+
+    assert [hold.ordering_key for hold in holds.due(1.0, 10)] == [outage.ordering_key]
+
+
 def test_each_key_that_will_be_retried_counts_once_for_its_destination() -> None:
     holds = Holds([backoff_hold(key_hash, 1.0) for key_hash in (1, 2, 3, 3)], 0.0)
     assert holds.counts == {DESTINATION_HASH: 3}

@@ -22,7 +22,7 @@ from tests.support.deadlines import FOREVER
 from tests.support.fake_clock import FakeClock
 from tests.support.instances import record_instances
 from tests.support.relay.failures import key_in_partition
-from tests.support.relay.in_memory import message, running, settings
+from tests.support.relay.in_memory import make_relay, message, running, settings
 
 
 class ScriptedRelay:
@@ -92,15 +92,29 @@ def test_relay_publishes_nothing_from_a_partition_whose_lease_ends_after_the_rea
     scripted.run(script())
 
 
+def test_idle_relay_drops_a_partition_whose_lease_its_heartbeat_cannot_renew() -> None:
+    outbox = MemoryOutbox()
+    relay = make_relay(outbox, MemoryPublisher(), lease=0.6, broker_timeout=0.1)
+
+    with running(relay):
+        wait_until(lambda: relay.stats.acquired)
+        with outbox.tables.lock:
+            outbox.tables.partitions[0].token += 1
+
+        wait_until(lambda: relay.stats.revoked)
+
+
 def test_relay_checks_its_broker_between_acquiring_a_partition_and_reading_it(scripted: ScriptedRelay) -> None:
     registry = Mock(BrokerRegistry)
     registry.check.side_effect = [frozenset(), BrokerMismatchError("The outbox was switched to another broker.")]
     scripted.add_to_partitions(0)
 
-    scripted.run(iter([]), broker_registry=registry)
+    def script() -> Iterator[float]:
+        stats = scripted.runner.stats
+        assert (stats.acquired, stats.released, stats.submitted) == (16, 16, 0)
+        yield from ()
 
-    assert scripted.runner.stats.acquired == 16
-    assert scripted.runner.stats.submitted == 0
+    scripted.run(script(), broker_registry=registry)
 
 
 def test_batch_behind_one_that_cannot_be_settled_is_abandoned_too(

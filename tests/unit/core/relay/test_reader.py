@@ -7,6 +7,7 @@ import pytest
 from pillarbox.brokers.publishing import Rejected
 from pillarbox.core.relay.batch import Batch
 from pillarbox.core.relay.partitions import ALWAYS_READ_IDS
+from pillarbox.core.relay.store import ISOLATION_THRESHOLD
 from pillarbox.events.partitions import hash_of
 from tests.support.relay.failures import key_in_partition
 from tests.support.relay.parts import KEY, MAX_BYTES, NEIGHBOR, RETRY_DELAY, SECOND_PARTITION_KEY, RelayParts
@@ -71,7 +72,7 @@ def test_reused_row_id_in_one_partition_makes_the_same_read_start_again_in_all(
     }
 
 
-@pytest.mark.parametrize(("limit", "watermarks"), [(100, [0, 50, 0, 50]), (1, [0, 0, 0, 0])])
+@pytest.mark.parametrize(("limit", "watermarks"), [(100, [0, 50, 0, 50]), (2, [0, 50, 0, 0]), (1, [0, 0, 0, 0])])
 def test_read_advances_the_low_watermark_only_where_it_has_found_no_row(
     relay: RelayParts, limit: int, watermarks: list[int]
 ) -> None:
@@ -79,11 +80,12 @@ def test_read_advances_the_low_watermark_only_where_it_has_found_no_row(
     for partition in partitions:
         partition.next_watermark = 50
         partition.settled_max_id = 70
-    relay.add(KEY, key_in_partition(2))
+    relay.add(KEY, key_in_partition(2), key_in_partition(2))
 
     relay.read(limit)
 
     assert [partition.low_watermark for partition in partitions] == watermarks
+    assert [partition.progress().low_watermark for partition in partitions] == watermarks
 
 
 @pytest.mark.parametrize(("next_watermark", "limit", "watermark"), [(50, 3, 1), (50, 5, 2), (1, 5, 1), (2, 100, 2)])
@@ -176,6 +178,36 @@ def test_drain_reports_only_the_holds_that_it_has_read_and_whether_each_has_more
     assert list(batch.draining.values()) == has_more
 
 
+def test_deleted_events_of_several_holds_become_dead_letters_in_one_drain(relay: RelayParts) -> None:
+    row_ids = add_dead_letters(relay, KEY, NEIGHBOR)
+    replay(relay, *row_ids)
+    for row_id in row_ids:
+        relay.outbox.delete_event_row(row_id)
+
+    relay.publish(relay.read())
+
+    assert relay.list_states() == ["DEAD", "DEAD"]
+
+
+@pytest.mark.parametrize("rows", ["ready", "parked", "interrupted"])
+def test_partition_that_crashes_relays_is_read_only_after_the_warmup_and_one_event_at_a_time(
+    relay: RelayParts, rows: str
+) -> None:
+    if rows == "parked":
+        add_dead_letters(relay, KEY, KEY)
+        replay(relay, 1)
+    else:
+        relay.add(KEY, KEY)
+    relay.partition.interrupted_rows = 2 if rows == "interrupted" else 0
+    relay.partition.crashes = ISOLATION_THRESHOLD
+    relay.partition.recovery_max_id = 2
+    relay.partition.warmup_until = relay.now + 10
+    assert relay.read() is None
+
+    relay.clock.advance(10)
+    assert list_ids(relay.read()) == [1]
+
+
 # Parking a backlog during an outage
 
 
@@ -194,6 +226,14 @@ def test_batch_of_one_event_grows_only_while_all_its_rows_are_held(
     batch = read_extended(relay)
 
     assert (len(batch.parked), len(batch.deliveries)) == (parked, 0 if parked else 1)
+
+
+def test_drain_without_deliveries_is_not_replaced_by_a_batch_of_ready_rows(relay: RelayParts) -> None:
+    replay(relay, *add_dead_letters(relay, KEY))
+    relay.outbox.delete_event_row(1)
+    relay.add(KEY, KEY)
+
+    assert read_extended(relay).is_drain
 
 
 @pytest.mark.expects_event_below_watermark
