@@ -222,6 +222,17 @@ def test_relay_without_partitions_reports_an_empty_outbox_only_if_no_partition_h
     assert relay.housekeeping.is_outbox_empty(relay.now) == (work is None)
 
 
+def test_relay_loads_a_released_hold_that_an_operator_has_created(relay: RelayParts) -> None:
+    relay.outbox.replay(fail_event(relay, KEY, is_dead=True))
+    (ordering_key,) = relay.outbox.tables.holds
+    relay.partition.holds.remove(ordering_key)
+
+    assert relay.housekeeping.prepare_pending_work(relay.housekeeping.poll(relay.now), relay.now)
+    relay.work()
+
+    assert relay.list_states() == ["SENT"]
+
+
 def test_busy_relay_loads_all_released_holds_and_leaves_the_others(relay: RelayParts) -> None:
     dead_ids = [fail_event(relay, key, is_dead=True) for key in (KEY, SECOND_PARTITION_KEY, NEIGHBOR)]
     fail_event(relay, key_in_partition(0, index=2), is_dead=False)

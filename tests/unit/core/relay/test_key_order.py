@@ -74,6 +74,26 @@ def test_later_events_wait_for_a_failed_event(
     assert set(published) == {1, 2, 3, 6, 7}
 
 
+@pytest.mark.parametrize("failure", FAILURES, ids=lambda failure: failure.reason)
+@pytest.mark.parametrize("restarts", [False, True])
+def test_each_key_and_destination_that_fails_in_one_batch_is_held(
+    relay: RelayParts, restarts: bool, failure: Outcome
+) -> None:
+    keys = [KEY, NEIGHBOR, SECOND_PARTITION_KEY]
+    relay.add(*keys, also_to=["audit"])
+    relay.publisher.answer = lambda _: failure
+    relay.work()
+    if restarts:
+        relay.restart()
+
+    relay.publisher.answer = None
+    relay.add(*keys, also_to=["audit"])
+    relay.work()
+
+    assert relay.list_states()[6:] == ["HELD"] * 6
+    work_until_all_are_sent(relay)
+
+
 @pytest.mark.parametrize("limit", [1, 2, 100])
 @pytest.mark.parametrize("failure", [INVALID, MISSING_TOPIC, Rejected("busy")], ids=lambda failure: failure.reason)
 def test_new_events_do_not_overtake_a_backlog_that_takes_several_batches(

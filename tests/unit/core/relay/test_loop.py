@@ -23,6 +23,7 @@ from tests.support.fake_clock import FakeClock
 from tests.support.instances import record_instances
 from tests.support.relay.failures import key_in_partition
 from tests.support.relay.in_memory import make_relay, message, running, settings
+from tests.support.threads import NewThreads
 
 
 class ScriptedRelay:
@@ -126,9 +127,12 @@ def test_batch_behind_one_that_cannot_be_settled_is_abandoned_too(
         if sender.in_flight < 2:
             return []
 
-        wait_until(lambda: not sender.unanswered_seconds)
+        published: list[PublishedBatch] = []
+        while sender.in_flight:
+            published += take_published(sender, 1.0)
+
         scripted.failing = {"settle", "renew"}
-        return take_published(sender, timeout)
+        return published
 
     def script() -> Iterator[float]:
         while not scripted.runner.stats.unrecorded:
@@ -162,3 +166,26 @@ def test_stopping_relay_settles_all_batches_in_flight_before_it_releases_its_par
 
     assert Counter(outbox.states().values()) == {"SENT": 2, "PENDING": 1}
     assert not any(row.owner or row.in_flight_max_id for row in outbox.tables.partitions.values())
+
+
+def test_queued_batch_is_not_published_once_its_partition_is_released() -> None:
+    outbox, is_released = MemoryOutbox(), threading.Event()
+    outbox.add([message(key_in_partition(number), number) for number in range(2)])
+    sender_thread = NewThreads("pillarbox-sender")
+
+    def confirm_after_the_release(_: Message) -> None:
+        is_released.wait(FOREVER)
+
+    def let_the_sender_continue(name: str, when: str) -> None:
+        if (name, when) == ("release", "after"):
+            is_released.set()
+            sender_thread.wait_until_ended()
+
+    publisher = MemoryPublisher(confirm_after_the_release)
+    store = MemoryStore(outbox, lease=FOREVER, fault=let_the_sender_continue)
+    relay = RelayRunner(store, publisher, settings(lease=FOREVER, broker_timeout=0.1, batch=1))
+
+    with running(relay):
+        wait_until(lambda: relay.stats.submitted == 2 and publisher.calls)
+
+    assert len(publisher.arrived) == 1

@@ -131,7 +131,7 @@ def test_hold_applies_in_a_batch_with_a_partition_that_has_no_holds(
     relay: RelayParts, held_key: str, free_key: str, has_query_per_partition: bool
 ) -> None:
     add_dead_letters(relay, held_key)
-    relay.add(held_key, free_key, key_in_partition(2), held_key)
+    relay.add(held_key, free_key, key_in_partition(7), held_key)  # Separate queries read the partitions 0 to 7.
     relay.reader.one_in_flight_per_key = relay.reader.has_backlog = has_query_per_partition
 
     batch = relay.read()
