@@ -442,6 +442,12 @@ class SettlingConformance:
         assert harness.under_test.parked()[row_id, 0] == ("DEAD", 1, stored)
         assert relay.store.holds(range(PARTITIONS), drain_only=False)[0].reason == stored
 
+    def test_any_number_of_attempts_can_be_recorded(self, harness: StoreHarness) -> None:
+        harness.add()
+        relay = harness.relay().enter()
+        retry = park(relay.read()[0], "RETRY", 5.0)
+        assert relay.settle(parked=[retry._replace(attempts=100_000)]) == SettleResult(0, 1)
+
     def test_very_large_batch_is_settled_in_one_call(self, harness: StoreHarness) -> None:
         harness.add(2_600)
         relay = harness.relay()

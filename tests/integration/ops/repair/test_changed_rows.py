@@ -10,6 +10,7 @@ from pillarbox.core.relay.repair.failures import FailureFilter, FailureRow, iter
 from pillarbox.core.relay.store import EVERY_KEY
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.queries.deliveries import DeliveryState, read_deliveries
+from pillarbox.db.queries.event_rows import ERASED_CONTENT_TYPE
 from pillarbox.db.queries.events import get_by_row_ids
 from pillarbox.events.destination import Destination
 from pillarbox_lab.conformance.store_harness import event, hold_on, keys_in_partition, park
@@ -189,3 +190,16 @@ def test_event_cannot_be_pruned_while_it_is_requeued(outbox: SqlOutbox) -> None:
         requeue(outbox, listed)
 
     assert counts == [2]
+
+
+def test_erased_event_is_neither_requeued_nor_replayed(outbox: SqlOutbox) -> None:
+    orphan = event(key="k")
+    row_ids = outbox.add([event(key="k"), orphan])
+    relay = outbox.relay()
+    relay.settle(sent=relay.read()[:1])
+    outbox.run("DELETE FROM pillarbox_ready", f"UPDATE pillarbox_event SET content_type = '{ERASED_CONTENT_TYPE}'")
+
+    requeue(outbox, read_delivery_states(outbox, row_ids))
+    Transactions(outbox.engine).write(partial(repair_sql.replay, event_ids=[orphan.event_id], **AUDIT))
+
+    assert outbox.ordered_states() == ["SENT"]

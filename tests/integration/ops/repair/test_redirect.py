@@ -10,6 +10,7 @@ from pillarbox.core.relay.repair import redirect
 from pillarbox.core.relay.repair.redirect import Redirect
 from pillarbox.core.relay.store import EVERY_KEY
 from pillarbox.db.connections.transactions import Transactions
+from pillarbox.errors import UnsupportedWithDebeziumError
 from pillarbox.events.destination import Destination
 from pillarbox.ops.dashboard import audit
 from pillarbox.ops.status.monitor import Monitor
@@ -126,15 +127,16 @@ def test_redirected_events_of_each_partition_wait_behind_a_hold_and_other_holds_
     assert FIX.run(Transactions(outbox.engine)) == 3
 
     manual.acquire()
-    manual.store.move_due(manual.leases, 10)
-    assert outbox.ordered_states() == ["HELD", "DEAD", "HELD", "DEAD", "RETRY", "SCHEDULED"]
-
     modes = manual.hold_modes()
     assert [modes.pop(hold.ordering_key) for hold in holds] == ["drain", "dead", "drain", "dead", "outage"]
     new_hold = holds[-1].ordering_key._replace(partition_no=0)
     assert modes == {new_hold: "drain"}
     (redirected,) = manual.store.read_parked(new_hold, 10, MAX_BYTES).deliveries
     assert (redirected.key, redirected.attempts) == (dead[0].key, 0)
+
+    manual.settle(freed=[holds[0].ordering_key])
+    manual.store.move_due(manual.leases, 10)
+    assert outbox.ordered_states() == ["HELD", "DEAD", "HELD", "DEAD", "RETRY", "SCHEDULED"]
 
 
 def test_each_batch_takes_the_oldest_events_and_only_the_last_releases_the_old_hold(
@@ -191,3 +193,15 @@ def test_dead_letter_that_is_discarded_during_the_redirect_stays_discarded(outbo
         FIX.run(Transactions(outbox.engine))
 
     assert outbox.ordered_states() == ["DISCARDED"]
+
+
+@pytest.mark.parametrize("shared_outbox", ["sqlite"], indirect=True)
+def test_debezium_events_cannot_be_redirected(outbox: SqlOutbox) -> None:
+    add(outbox, "1", to="ordres")
+
+    outbox.run("UPDATE pillarbox_meta SET mode = 'debezium'")
+    try:
+        with pytest.raises(UnsupportedWithDebeziumError):
+            FIX.run(Transactions(outbox.engine))
+    finally:
+        outbox.run("UPDATE pillarbox_meta SET mode = 'polling'")

@@ -51,19 +51,20 @@ def test_lease_of_each_affected_partition_ends_whatever_the_state_of_its_event(
 
 
 @each_command
-def test_outcomes_that_a_relay_settles_just_before_its_lease_ends_are_respected(
-    outbox: SqlOutbox, remove: Remove
-) -> None:
-    outbox.add([event(key="k") for _ in range(3)])
+def test_rows_that_a_relay_moves_just_before_its_lease_ends_are_found(outbox: SqlOutbox, remove: Remove) -> None:
+    outbox.add([event(key="k") for _ in range(2)])
     relay = outbox.relay()
-    sent, failed, _ = deliveries = relay.read()
-    settle = partial(relay.settle, sent=[sent], parked=[park(failed, "DEAD")], holds=[hold_on(failed, "dead")])
+    sent, due = relay.read()
+    relay.settle(parked=[park(due, "RETRY", -1)])
 
-    with before_statement(outbox.engine, "UPDATE pillarbox_partition", settle):
-        remove(outbox, deliveries)
+    def move_rows() -> None:
+        relay.settle(sent=[sent])
+        relay.store.move_due(relay.leases, 10)
 
-    assert outbox.ordered_states() == ["SENT", "DISCARDED", "DISCARDED"]
-    assert list(relay.hold_modes().values()) == ["drain"]
+    with before_statement(outbox.engine, "UPDATE pillarbox_partition", move_rows):
+        remove(outbox, [sent, due])
+
+    assert outbox.ordered_states() == ["SENT", "DISCARDED"]
 
 
 def test_event_that_is_settled_just_before_the_lease_ends_is_not_reported_as_discarded(outbox: SqlOutbox) -> None:

@@ -46,6 +46,8 @@ def test_switch_ends_the_leases_of_idle_and_busy_partitions_and_resets_their_low
     relay = outbox.relay()
     (in_flight,) = relay.read()
     outbox.edit_partition(in_flight.key.partition_no, low_watermark=row_id, in_flight_max_id=row_id)
+    switch_to_relays(outbox)
+    assert relay.read() == [in_flight], "the mode has not changed"
 
     switch_to_debezium(outbox)
 

@@ -9,6 +9,7 @@ import pytest
 from pillarbox.brokers.database.connection import OutboxDatabase
 from pillarbox.brokers.database.publisher import DatabasePublisher
 from pillarbox.brokers.publishing import Confirmed
+from pillarbox.core.relay.repair.sql import requeue_deliveries
 from pillarbox.core.relay.sql.lost_commits import RewindDetector, message_exists
 from pillarbox.core.relay.sql.settling import is_true
 from pillarbox.core.relay.sql.store import SqlStore
@@ -16,6 +17,8 @@ from pillarbox.core.relay.store import Delivery, PublishedMessage, ReadResult
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import dialect_of
+from pillarbox.db.queries.deliveries import read_deliveries
+from pillarbox.db.queries.events import get_by_row_ids
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.destination import Destination
 from pillarbox_lab.conformance.store_harness import PARTITIONS, ManualRelay, event, keys_in_partition, park
@@ -79,6 +82,18 @@ def test_idle_relay_notices_a_rewind_and_ends_only_its_own_leases(outbox: SqlOut
 
     assert len(relay.acquire()) == PARTITIONS - 1
     assert len(relay.read()) == 1
+
+
+@on_sqlite
+def test_rewind_is_noticed_although_another_program_wrote_an_event_id_with_a_quote(outbox: SqlOutbox) -> None:
+    (row_id,) = outbox.add([event(event_id="it's")])
+    relay = outbox.relay()
+    assert relay.settle(sent=relay.read()).sent == 1
+
+    reuse_row_id(outbox, row_id)
+
+    with pytest.raises(DatabaseUnavailableError, match="has lost commits"):
+        relay.store.refresh_members()
 
 
 @on_sqlite
@@ -175,6 +190,18 @@ def test_lost_receipt_is_a_rewind_wherever_its_delivery_waits(outbox: SqlOutbox,
     assert detector.check(run, after_error=True)
     assert detector.lost is not None
     assert count_leases(outbox) == 0
+
+
+@on_sqlite
+def test_requeued_delivery_is_not_mistaken_for_a_rewind(outbox: SqlOutbox) -> None:
+    row_ids = outbox.add([event()])
+    relay = outbox.relay()
+    detector = detector_after_sending(relay, relay.read()[0])
+    with outbox.engine.begin() as connection:
+        sent = read_deliveries(connection, get_by_row_ids(connection, row_ids))
+        assert requeue_deliveries(connection, sent, by="ann", reason="lost") == 1
+
+    assert not detector.check(Transactions(outbox.engine).write, after_error=True)
 
 
 @on_sqlite

@@ -6,7 +6,7 @@ from contextlib import closing
 from functools import partial
 
 import pytest
-from sqlalchemy import create_engine, text
+from sqlalchemy import NullPool, create_engine, text
 from sqlalchemy import event as sqlalchemy_event
 from sqlalchemy.exc import DBAPIError
 
@@ -40,12 +40,15 @@ def test_each_of_several_idle_writers_is_listed(outbox: SqlOutbox) -> None:
     own_name = {
         "postgresql": "SELECT virtualtransaction FROM pg_locks WHERE pid = pg_backend_pid()",
         "mysql": "SELECT CONCAT(trx_started, '') FROM information_schema.innodb_trx"
-        " WHERE trx_mysql_thread_id = CONNECTION_ID() AND trx_rows_modified > 0",
+        " WHERE trx_mysql_thread_id = CONNECTION_ID() AND trx_rows_modified > 0"
+        " AND INSTR(trx_query, 'innodb_trx')",  # A stale list can show an earlier transaction of this connection.
     }[outbox.dialect]
+    application = create_engine(outbox.url, poolclass=NullPool)
 
-    with outbox.engine.connect() as first, outbox.engine.connect() as second:
+    with application.connect() as first, application.connect() as second:
         names = set()
         for writer in (first, second):
+            time.sleep(1.1 if names and outbox.dialect == "mysql" else 0)  # Give each writer its own start second.
             insert.insert(writer, [insert.build_row(event())])
             names.add(wait_until(partial(writer.scalar, text(own_name)), interval=0.15))
 
