@@ -1,5 +1,6 @@
-"""Act between two statements of a transaction, and find out which rows that transaction has locked."""
+"""Act between two statements of a transaction, edit a statement, or find out which rows a transaction has locked."""
 
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
@@ -27,6 +28,24 @@ def before_statement(engine: Engine, fragment: str, action: Callable[[], object]
         event.remove(engine, "before_cursor_execute", act_once)
 
     assert results, f"No statement contained {fragment!r}."
+
+
+@contextmanager
+def replacing_sql(engine: Engine, pattern: str, replacement: str) -> Iterator[list[str]]:
+    """Edit the engine's statements, to get an answer that a server rarely gives. Yield the changed statements."""
+    changed: list[str] = []
+
+    def edit(_connection: object, _cursor: object, statement: str, parameters: object, *_: object) -> object:
+        edited, count = re.subn(pattern, replacement, statement)
+        if count:
+            changed.append(edited)
+        return edited, parameters
+
+    event.listen(engine, "before_cursor_execute", edit, retval=True)
+    try:
+        yield changed
+    finally:
+        event.remove(engine, "before_cursor_execute", edit)
 
 
 def count_locked(outbox: SqlOutbox, table: str) -> int:

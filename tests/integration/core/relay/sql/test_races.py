@@ -9,7 +9,7 @@ from pillarbox.core.relay.sql import leases
 from pillarbox.core.relay.sql.statements import LeaseTerms
 from pillarbox.core.relay.sql.store import statements_for
 from pillarbox.core.relay.store import Span
-from pillarbox_lab.conformance.store_harness import MAX_BYTES, PARTITIONS, event, park
+from pillarbox_lab.conformance.store_harness import MAX_BYTES, PARTITIONS, event, keys_in_partition, park
 from tests.support.outbox.races import before_statement, count_locked
 from tests.support.outbox.sql_outbox import SqlOutbox
 from tests.support.relay.dead_letters import repair
@@ -43,6 +43,19 @@ def test_partition_cannot_be_taken_over_while_its_due_rows_are_moved(outbox: Sql
         relay.store.move_due(relay.leases, 10)
 
     assert counts == [PARTITIONS]
+
+
+def test_partition_cannot_be_taken_over_while_the_rest_of_a_partly_lost_batch_is_settled(outbox: SqlOutbox) -> None:
+    outbox.add([event(key=keys_in_partition(number, 1)[0]) for number in (1, 2, 3)])
+    relay = outbox.relay()
+    *sent, failed = relay.read()
+    relay.store.release(relay.progress([1]))
+    count_locked_partitions = partial(count_locked, outbox, "pillarbox_partition")
+
+    with before_statement(outbox.relay_engine, "INSERT INTO pillarbox_receipt", count_locked_partitions) as counts:
+        relay.settle(sent=sent, parked=[park(failed, "DEAD")])
+
+    assert counts == [2]
 
 
 def test_due_rows_cannot_be_canceled_or_discarded_while_they_are_moved(outbox: SqlOutbox) -> None:

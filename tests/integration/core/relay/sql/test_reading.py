@@ -11,6 +11,7 @@ from pillarbox.core.relay.store import Span
 from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox_lab.conformance.store_harness import PARTITIONS, event
+from tests.support.outbox.races import replacing_sql
 from tests.support.outbox.sql_outbox import SqlOutbox
 
 ALL_PARTITIONS = [Span(number, 0) for number in range(PARTITIONS)]
@@ -39,14 +40,9 @@ def test_rows_are_read_one_by_one_if_mysql_cannot_pack_them(outbox: SqlOutbox) -
     read = partial(outbox.relay().store.read, ALL_PARTITIONS, 10, 10**6, [hash_of("held")])
     expected = read()
 
-    def pack_as_null(_connection: object, _cursor: object, sql: str, parameters: object, *_: object) -> object:
-        return sql.replace("CONCAT_WS(X'FF'", "CONCAT_WS(NULL"), parameters
-
-    sqlalchemy_event.listen(outbox.relay_engine, "before_cursor_execute", pack_as_null, retval=True)
-    try:
+    with replacing_sql(outbox.relay_engine, r"CONCAT_WS\(X'FF'", "CONCAT_WS(NULL") as changed_statements:
         assert read() == expected
-    finally:
-        sqlalchemy_event.remove(outbox.relay_engine, "before_cursor_execute", pack_as_null)
+    assert changed_statements
 
 
 def test_scheduled_events_with_the_same_time_become_ready_in_the_order_of_their_ids(outbox: SqlOutbox) -> None:

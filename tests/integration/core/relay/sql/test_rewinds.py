@@ -40,23 +40,22 @@ def count_leases(outbox: SqlOutbox, owner: str = "a") -> int:
 
 
 @on_each_dialect
-@pytest.mark.matrix("each_case_and_database")
-def test_no_batch_with_a_confirmed_delivery_is_settled_after_a_rewind(outbox: SqlOutbox) -> None:
-    for outcomes in (["sent"], ["sent", "parked"], ["sent_parked"]):
-        outbox.empty()
-        outbox.add([event(key="k") for _ in range(3)])
-        relay = outbox.relay()
-        retry, ready, newest = relay.read()
-        relay.settle(parked=[park(retry, "RETRY", 0.0)])
-        reuse_row_id(outbox, newest.key.id)
-        rows = {"sent": [ready], "parked": [park(newest, "DEAD")], "sent_parked": [retry]}
+@pytest.mark.matrix("each_combination")
+@pytest.mark.parametrize("outcomes", [["sent"], ["sent", "parked"], ["sent_parked"]], ids="+".join)
+def test_no_batch_with_a_confirmed_delivery_is_settled_after_a_rewind(outbox: SqlOutbox, outcomes: list[str]) -> None:
+    outbox.add([event(key="k") for _ in range(3)])
+    relay = outbox.relay()
+    retry, ready, newest = relay.read()
+    relay.settle(parked=[park(retry, "RETRY", 0.0)])
+    reuse_row_id(outbox, newest.key.id)
+    rows = {"sent": [ready], "parked": [park(newest, "DEAD")], "sent_parked": [retry]}
 
-        assert relay.read() == []
-        settled = relay.settle(**{name: rows[name] for name in outcomes})
+    assert relay.read() == []
+    settled = relay.settle(**{name: rows[name] for name in outcomes})
 
-        assert list(settled.lost) == [relay.lease(ready.key.partition_no)], outcomes
-        assert sorted(outbox.states().values()) == ["PENDING", "PENDING", "RETRY"], outcomes
-        assert count_leases(outbox) == 0, outcomes
+    assert list(settled.lost) == [relay.lease(ready.key.partition_no)]
+    assert outbox.ordered_states() == ["RETRY", "PENDING", "PENDING"]
+    assert count_leases(outbox) == 0
 
 
 @on_sqlite
@@ -143,6 +142,21 @@ def test_reading_parked_rows_does_not_excuse_a_missing_event_in_flight(outbox: S
 
 
 # Checks after a connection error
+
+
+@pytest.mark.parametrize("shared_outbox", ["postgres"], indirect=True)
+def test_new_connection_looks_for_the_receipt_of_the_latest_batch(outbox: SqlOutbox) -> None:
+    outbox.add([event(), event()])
+    relay = outbox.relay()
+    earlier, latest = relay.read()
+    relay.settle(sent=[earlier])
+    relay.settle(sent=[latest])
+    outbox.run(f"DELETE FROM pillarbox_receipt WHERE id = {latest.key.id}")
+    outbox.restore_ready_row(latest)
+
+    outbox.relay_engine.dispose()  # The engine does this after a connection error.
+
+    assert (relay.read(), count_leases(outbox)) == ([], 0)
 
 
 def detector_after_sending(relay: ManualRelay, delivery: Delivery) -> RewindDetector:

@@ -1,13 +1,11 @@
 """Which open transactions count as writers that the low watermark must wait for."""
 
-import re
 import time
 from contextlib import closing
 from functools import partial
 
 import pytest
 from sqlalchemy import NullPool, create_engine, text
-from sqlalchemy import event as sqlalchemy_event
 from sqlalchemy.exc import DBAPIError
 
 from pillarbox.core.outbox.sql import insert
@@ -17,6 +15,7 @@ from pillarbox.db.connections.engines import create_own_engine
 from pillarbox_lab.conformance.store_harness import event
 from services.access import DATABASES, unique
 from services.waiting import wait_until
+from tests.support.outbox.races import replacing_sql
 from tests.support.outbox.sql_outbox import SqlOutbox
 
 pytestmark = [pytest.mark.services, pytest.mark.parametrize("shared_outbox", DATABASES, indirect=True)]
@@ -92,6 +91,20 @@ def test_writer_stays_listed_until_its_transaction_ends_even_when_prepared(outbo
     assert len(relay.read()) == 1
 
 
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+def test_writer_from_before_a_restart_stays_listed_while_it_may_have_another_name(outbox: SqlOutbox) -> None:
+    if outbox.dialect != "postgresql":
+        pytest.skip("test_own_mysql.py restarts a MySQL server")
+    store = outbox.relay().store
+    with outbox.engine.connect() as writer:
+        insert.insert(writer, [insert.build_row(event())])
+        old_names = wait_until(store.open_transactions)
+
+    with outbox.engine.connect() as writer, replacing_sql(outbox.relay_engine, "pg_postmaster_start_time", "now"):
+        insert.insert(writer, [insert.build_row(event())])
+        assert old_names < wait_until(store.open_transactions)
+
+
 @pytest.mark.matrix("each_case_and_database")
 def test_stale_list_of_transactions_is_not_trusted(outbox: SqlOutbox) -> None:
     """InnoDB refreshes the list only after 0.1 s without a read, so frequent readers keep it stale."""
@@ -115,23 +128,10 @@ def test_list_that_shows_an_earlier_query_of_the_relay_is_not_trusted(outbox: Sq
         pytest.skip("PostgreSQL keeps no such list")
     store = outbox.relay().store
     wait_until(lambda: store.open_transactions() is not None)
-    replaced: list[str] = []
 
-    def replace_marker(_connection: object, _cursor: object, sql: str, parameters: object, *_: object) -> object:
-        if "innodb_trx" in sql:
-            replaced.append(sql)
-        return re.sub(r"/\* \w+ \*/", "/* earlier */", sql), parameters
-
-    def has_listed_again() -> bool:
-        store.open_transactions()
-        return bool(replaced)
-
-    sqlalchemy_event.listen(outbox.relay_engine, "before_cursor_execute", replace_marker, retval=True)
-    try:
-        wait_until(has_listed_again)
+    with replacing_sql(outbox.relay_engine, r"/\* \w+ \*/", "/* earlier */") as changed_statements:
+        wait_until(lambda: store.open_transactions() is None or changed_statements)
         assert store.open_transactions() is None
-    finally:
-        sqlalchemy_event.remove(outbox.relay_engine, "before_cursor_execute", replace_marker)
 
 
 @pytest.mark.matrix("each_case_on_mysql_and_postgres")
