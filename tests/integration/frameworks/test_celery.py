@@ -11,17 +11,19 @@ from uuid import uuid4
 import kombu
 import pytest
 from celery import Task, chord, group
+from celery.app.routes import Router
 from celery.exceptions import Ignore, Retry, SoftTimeLimitExceeded
 from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.ext.horizontal_shard import ShardedSession
-from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from pillarbox import Event, Exchange, Outbox, PillarboxWarning, errors, relay_for
 from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable, Unknown
 from pillarbox.brokers.tasks.celery import CeleryApplication
 from pillarbox.brokers.tasks.publisher import TaskPublisher
+from pillarbox.events.destination import CELERY_QUEUE_DEFINITION
 from pillarbox.events.event import to_message
 from pillarbox.frameworks.celery import configure, delay, once
 from pillarbox.frameworks.celery.capture import capture_events, capturing
@@ -179,6 +181,26 @@ def test_every_part_of_a_group_goes_through_the_outbox(app, engine):
     assert len(captured) == 2
 
 
+def test_a_call_keeps_its_own_router(app):
+    router = Router([lambda *_, **__: {"queue": "chosen"}], app.amqp.queues, create_missing=True, app=app)
+    with capturing([app]) as captured:
+        app.tasks["double"].apply_async([1], router=router)
+
+    assert [outgoing.to.name for outgoing in captured] == ["celery:shop/chosen"]
+
+
+def test_a_queue_object_is_stored_unless_the_application_defines_it_in_the_same_way(app):
+    def make_queue(exchange_type):
+        return kombu.Queue("billing", kombu.Exchange("tasks", exchange_type), routing_key="bill")
+
+    app.conf.task_queues = [make_queue("direct")]
+    with capturing([app]) as captured:
+        for exchange_type in ("direct", "topic"):
+            app.tasks["double"].apply_async([1], queue=make_queue(exchange_type))
+
+    assert [CELERY_QUEUE_DEFINITION in outgoing.event.headers for outgoing in captured] == [False, True]
+
+
 def test_reusing_a_signature_creates_new_task_ids(app):
     double = app.tasks["double"]
     for call in (double.s(1), double.s(1) | double.s(), group(double.s(1), double.s(2))):
@@ -237,13 +259,26 @@ def test_an_eager_task_runs_after_the_commit_with_its_task_id(app, engine, pilla
     assert not pillarbox_outbox.committed()
 
 
+@pytest.mark.parametrize("is_eager", [False, True], ids=["stored", "eager"])
+def test_a_call_commits_or_rolls_back_with_a_scoped_session(app, engine, pillarbox_outbox, is_eager):
+    app.conf.task_always_eager = is_eager
+    with closing(scoped_session(sessionmaker(engine))) as session:
+        for number, end_transaction in ((1, session.rollback), (2, session.commit)):
+            delay(session, app.tasks["double"], number)
+            end_transaction()
+
+    stored = [event.payload[0] for event in pillarbox_outbox.committed()]
+    assert (logged_work(engine), stored) == ((["2"], []) if is_eager else ([], [[2]]))
+
+
 def test_a_task_that_is_called_directly_runs_each_time(app, engine):
     assert [app.tasks["double"](1), app.tasks["double"](n=1)] == [2, 2]
     assert logged_work(engine) == ["1", "1"]
 
 
-def test_a_task_that_is_acknowledged_early_causes_a_warning(app):
-    app.tasks["double"].acks_late = False
+@pytest.mark.parametrize("option", ["acks_late", "reject_on_worker_lost"])
+def test_a_task_that_a_crash_would_lose_causes_a_warning(app, option):
+    setattr(app.tasks["double"], option, False)
     with pytest.warns(PillarboxWarning, match="task_acks_late"):
         assert run_as_worker(app.tasks["double"], 1) == 2
 
@@ -394,6 +429,8 @@ def test_invalid_calls_raise_errors_that_explain_the_fix(app, engine):
             delay(session, None)
         with pytest.raises(errors.InvalidEventError, match="chain without arguments"):
             delay(session, double.s() | double.s(), 1)
+        with pytest.raises(errors.InvalidEventError, match="chain without arguments"):
+            delay(session, double.s() | double.s(), n=1)
         with pytest.raises(errors.SerializationError, match="Pass IDs"):
             delay(session, double, object())
         with pytest.raises(TypeError, match="missing 1 required positional argument: 'n'"):

@@ -1,6 +1,7 @@
 """A task with ``@once`` that is delivered again, or must be. These tests run Celery's tracer without a worker."""
 
 from contextlib import suppress
+from decimal import Decimal
 from unittest.mock import patch
 
 import pytest
@@ -83,7 +84,7 @@ def test_after_a_crash_the_duplicate_provides_the_first_result(app, engine, foll
 
 def test_the_duplicate_provides_a_pydantic_model_as_json(app):
     class Receipt(BaseModel):
-        total: int
+        total: Decimal
 
     @app.task(shared=False)
     @once("stock")
@@ -92,7 +93,7 @@ def test_the_duplicate_provides_a_pydantic_model_as_json(app):
 
     run_until_the_commit(bill)
 
-    assert run_as_worker(bill) == {"total": 3}
+    assert run_as_worker(bill) == {"total": "3"}
 
 
 @pytest.mark.parametrize("backend", [None, "rpc://"])
@@ -140,6 +141,15 @@ def test_the_duplicate_of_an_ignored_task_sends_no_next_task(app, engine):
         run_as_worker(stop, callbacks=[app.tasks["double"].si(9)])
 
     assert (logged_work(engine), take_sent(app)) == (["stopped"], [])
+
+
+def test_a_chords_task_may_track_its_start_if_a_duplicate_cannot_be_counted_twice(app, engine):
+    double = app.tasks["double"]
+    double.track_started = True
+
+    run_until_the_commit(double, 1, chord=double.s())
+
+    assert logged_work(engine) == ["1"]
 
 
 def test_each_task_id_has_its_own_result(app):
@@ -257,6 +267,14 @@ def test_a_task_is_sent_again_although_it_has_caught_the_error_of_an_earlier_fun
 
     with pytest.raises(Retry):
         run_as_worker(place_order, delivery_info={})
+
+    assert len(take_sent(app)) == 1
+
+
+def test_a_task_is_sent_again_until_the_inbox_has_its_tables(app):
+    task = app.task(make_step("stock", sessionmaker(create_engine("sqlite://"))), shared=False)
+    with pytest.raises(Retry):
+        run_as_worker(task, "label", delivery_info={})
 
     assert len(take_sent(app)) == 1
 

@@ -404,6 +404,8 @@ def test_tasks_of_one_message_group_share_an_ordering_key() -> None:
         ("redis", {"headers": {"user": {"__type__": "unknown", "__value__": 1}}}, "cannot be stored"),
         ("redis", {"headers": {"text": "x" * 20_000}}, "the limit is"),
         ("redis", {"declare": [Exchange("other")]}, "more than its own queue"),
+        ("redis", {"declare": [Queue("other")]}, "more than its own queue"),
+        ("redis", {"declare": [Queue("celery"), Queue("other")]}, "more than its own queue"),
         ("redis", {"connection": Celery(set_as_current=False).connection("redis://other")}, "another broker"),
     ],
 )

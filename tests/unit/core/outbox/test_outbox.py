@@ -213,6 +213,17 @@ def test_any_executor_can_run_the_writes(dialect: str, statements_for_one: int, 
     assert insert_with(recorder, dialect, []) == []
 
 
+def test_mysql_looks_up_a_row_id_that_the_driver_does_not_report() -> None:
+    class WithoutRowIds(RecordingExecutor):
+        def execute_insert(self, sql: str, parameters: Sequence[object]) -> int:
+            return 0
+
+        def fetch_all(self, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
+            return [(event_id, 7) for event_id in parameters]
+
+    assert insert_with(WithoutRowIds(), "mysql", rows(1)) == [7]
+
+
 def test_mysql_statements_fit_the_packet_limit_and_a_large_event_gets_its_own() -> None:
     recorder = RecordingExecutor()
     insert_with(recorder, "mysql", [*rows(40, 100_000), *rows(1, 3_000_000), *rows(2_500, 10)])

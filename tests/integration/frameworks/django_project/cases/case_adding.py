@@ -300,6 +300,16 @@ class InTestCase(CommonCases, TestCase):
             assert outbox.cancel(queued.id)
         assert column("SELECT state FROM pillarbox_parked") == ["CANCELED"]
 
+    def test_cancel_waits_for_its_result_in_psycopgs_pipeline_mode(self):
+        if not hasattr(connection.connection, "pipeline"):
+            self.skipTest("only psycopg 3 has a pipeline mode")
+
+        with atomic():
+            scheduled = outbox.add(order_placed(), available_at=datetime.now(UTC) + timedelta(days=1))
+            immediate = outbox.add(order_placed())
+            with connection.connection.pipeline():
+                assert [outbox.cancel(queued.id) for queued in (scheduled, immediate)] == ["canceled", "too_late"]
+
     def test_events_with_a_future_time_are_scheduled(self):
         with atomic():
             for hours in (-1, 1):

@@ -143,7 +143,10 @@ class Storing(Capturing, TestCase):
             for call in (task.delay, lambda: delay(group(add.s(1), task.s()))):
                 with pytest.raises(PillarboxError, match="Two Celery applications"):
                     call()
-        assert self.stored() == []
+
+            bill.delay(1)
+            delay(create_app("shop", "memory://").signature("same broker"))
+        assert self.stored() == ["bill", "same broker"]
 
     def test_calls_return_what_celery_returns(self):
         with atomic():
