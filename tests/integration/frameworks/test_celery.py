@@ -149,6 +149,15 @@ def test_a_plain_delay_in_another_thread_is_not_captured(engine, tmp_path):
         assert connection.SimpleQueue(tmp_path.name).get_nowait().headers["id"] == sent.id
 
 
+def test_a_call_is_still_captured_after_a_nested_capture_has_ended(app):
+    """For example, a receiver of ``before_task_publish`` calls ``delay`` between two tasks of a group."""
+    with capturing([app]) as outer:
+        _, inner = capture_events(app.tasks["double"].s(1))
+        app.tasks["double"].apply_async([2], retry=False)
+
+    assert (len(inner), len(outer)) == (1, 1)
+
+
 def test_each_task_of_a_group_is_stored_with_its_own_queue_and_time(app, engine):
     double = app.tasks["double"]
     call = group(double.s(1), double.s(2).set(countdown=3_600), double.s(3).set(queue="urgent"))
@@ -252,10 +261,11 @@ def test_an_eager_task_runs_after_the_commit_with_its_task_id(app, engine, pilla
         task_id = delay(session, double, 1)
         delay(session, double.s(2) | double.s())
         delay(session, group(double.s(3) | double.s(), double.s(5)))
+        delay(session, chord([double.s(7) | double.s(), double.s(11)], double.si(13)))
         assert logged_work(engine) == []
         session.commit()
     double.apply([8], task_id=task_id)
-    assert logged_work(engine) == ["1", "2", "3", "4", "5", "6"]
+    assert logged_work(engine) == sorted(["1", "2", "3", "4", "5", "6", "7", "14", "11", "13"])
     assert not pillarbox_outbox.committed()
 
 

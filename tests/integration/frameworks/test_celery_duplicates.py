@@ -5,6 +5,7 @@ from decimal import Decimal
 from unittest.mock import patch
 
 import pytest
+import redis
 from celery.exceptions import Ignore, Retry
 from pydantic import BaseModel
 from sqlalchemy import create_engine, text
@@ -157,7 +158,7 @@ def test_each_task_id_has_its_own_result(app):
     run_until_the_commit(double, 1)
     run_until_the_commit(double, 2, id="t-2")
 
-    assert run_as_worker(double, 1) == 2
+    assert [run_as_worker(double, 0), run_as_worker(double, 0, id="t-2")] == [2, 4]
 
 
 # Several functions with @once in one task
@@ -280,12 +281,14 @@ def test_a_task_is_sent_again_until_the_inbox_has_its_tables(app):
 
 
 @pytest.mark.parametrize("backend", ["redis://127.0.0.1:1"])
-def test_a_task_is_rolled_back_and_sent_again_if_its_result_backend_is_down(app, engine):
-    app.conf.result_backend_transport_options = {"retry_policy": {"max_retries": 0}}
+@pytest.mark.parametrize(
+    "error", [redis.ConnectionError("closed by the server"), errors.DatabaseUnavailableError("full")]
+)
+def test_a_task_is_rolled_back_and_sent_again_if_its_result_cannot_be_stored(app, engine, error):
     double = app.tasks["double"]
     double.ignore_result = True  # Otherwise, sending the task would need the backend too.
 
-    with pytest.raises(Retry):
+    with patch.object(app.backend, "store_result", side_effect=error), pytest.raises(Retry):
         run_as_worker(double, 1, chain=[double.s()], delivery_info={})
 
     assert (logged_work(engine), len(take_sent(app))) == ([], 1)

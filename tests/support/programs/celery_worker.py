@@ -67,9 +67,10 @@ def application(engine: Engine, broker: str, backend: str | None = None) -> Cele
 
 
 def run_as_worker(task, *args, **request):
-    """Run a task in this process, as a worker runs a message with the ID ``t-1``."""
+    """Run a task in this process, as a worker runs a message. Its ID defaults to ``t-1``."""
     trace = build_tracer(task.name, task, app=task.app, propagate=True)
-    return trace("t-1", args, request.get("kwargs", {}), {"id": "t-1", "args": args, **request}).retval
+    request = {"id": "t-1", "args": args, "kwargs": {}, **request}
+    return trace(request["id"], args, request["kwargs"], request).retval
 
 
 if __name__ == "__main__":

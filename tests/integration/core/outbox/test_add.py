@@ -12,7 +12,15 @@ from sqlalchemy import Connection, Engine, event, text
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from pillarbox import Outbox, Queued
-from tests.support.outbox.shop import Order, count_events, count_orders, insert_order, order_created, unique_order_name
+from tests.support.outbox.shop import (
+    Order,
+    count_events,
+    count_orders,
+    insert_order,
+    on_drivers,
+    order_created,
+    unique_order_name,
+)
 
 Caller = Callable[[Engine], AbstractContextManager["Any"]]
 
@@ -111,6 +119,17 @@ def test_rolling_back_a_savepoint_removes_its_events_and_no_others(
             outbox.add(caller, order_created(after), to="orders")
         caller.commit()
     assert [count_events(engine, name) for name in (before, inside, nested, after)] == [1, 0, 0, 1]
+
+
+@on_drivers("postgres-psycopg")
+@pytest.mark.parametrize("bound", [True, False])
+def test_a_session_on_a_connection_adds_its_event_to_that_connections_transaction(engine: Engine, bound: bool) -> None:
+    name = unique_order_name()
+    with engine.connect() as connection, connection.begin() as transaction:
+        with Session(connection) as session, session.begin():
+            Outbox(engine if bound else None).add(session, order_created(name), to="orders")
+        transaction.rollback()
+    assert count_events(engine, name) == 0
 
 
 def test_events_added_between_flushes_are_kept(engine: Engine, outbox: Outbox) -> None:

@@ -1,7 +1,7 @@
 """``outbox.add`` and ``inbox.once`` in Django's transactions."""
 
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from datetime import UTC, datetime, timedelta
 from io import StringIO
 from unittest import mock, skipUnless
@@ -300,15 +300,18 @@ class InTestCase(CommonCases, TestCase):
             assert outbox.cancel(queued.id)
         assert column("SELECT state FROM pillarbox_parked") == ["CANCELED"]
 
-    def test_cancel_waits_for_its_result_in_psycopgs_pipeline_mode(self):
-        if not hasattr(connection.connection, "pipeline"):
-            self.skipTest("only psycopg 3 has a pipeline mode")
+    def test_cancel_is_too_late_if_a_relay_takes_the_event_just_before_its_update(self):
+        def take_event_first(execute, sql, *arguments):
+            if "UPDATE pillarbox_parked" in sql:
+                connection.cursor().execute("DELETE FROM pillarbox_parked")
+            return execute(sql, *arguments)
 
-        with atomic():
-            scheduled = outbox.add(order_placed(), available_at=datetime.now(UTC) + timedelta(days=1))
-            immediate = outbox.add(order_placed())
-            with connection.connection.pipeline():
-                assert [outbox.cancel(queued.id) for queued in (scheduled, immediate)] == ["canceled", "too_late"]
+        # In psycopg's pipeline mode, the number of updated rows arrives later.
+        for mode in (nullcontext, getattr(connection.connection, "pipeline", nullcontext)):
+            with atomic():
+                queued = outbox.add(order_placed(), available_at=datetime.now(UTC) + timedelta(days=1))
+                with mode(), connection.execute_wrapper(take_event_first):
+                    assert outbox.cancel(queued.id) == "too_late"
 
     def test_events_with_a_future_time_are_scheduled(self):
         with atomic():
