@@ -298,8 +298,8 @@ def test_flush_listener_that_never_stops_making_changes_fails_the_attempt(sessio
 @pytest.mark.parametrize("cause", ["error", "rollback", "flush"])
 def test_rollback_listeners_run_once(session: Session, cause: str) -> None:
     calls = list[str]()
-    for name in ("after_commit", "after_rollback"):
-        listen(session, name, lambda _, name=name: calls.append(name))
+    for name in ("after_commit", "after_rollback", "after_soft_rollback"):
+        listen(session, name, lambda *_, name=name: calls.append(name))
 
     with suppress(LookupError, IntegrityError), run_handler(session):
         write(session)
@@ -310,7 +310,8 @@ def test_rollback_listeners_run_once(session: Session, cause: str) -> None:
             session.flush()
         raise LookupError
 
-    assert calls == ["after_rollback"]
+    soft_rollbacks = 2 if cause == "flush" else 1  # As in a request, a failed flush has one of its own.
+    assert calls == ["after_rollback"] + ["after_soft_rollback"] * soft_rollbacks
 
 
 @pytest.mark.parametrize(
@@ -321,6 +322,7 @@ def test_savepoint_is_refused_while_an_after_commit_listener_has_changes_waiting
     session: Session, place: str, changes: object
 ) -> None:
     storage = session.info if place == "info" else vars(session)
+    storage["changes"] = type(changes)()
     listen(session, "after_flush", lambda *_: storage.update(changes=changes))
     listen(session, "after_commit", lambda _: storage.pop("changes", None))
 

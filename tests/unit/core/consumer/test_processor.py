@@ -228,6 +228,16 @@ def test_holds_on_the_id_and_on_the_key_apply_to_each_event_that_has_no_claim() 
     ]
 
 
+def test_each_event_of_a_batch_gets_its_own_attempt_number() -> None:
+    batch = Batch()
+    batch.add()
+    batch.add_claimed(attempts=2)
+
+    batch.process({0: Applied(), 1: Applied()})
+
+    assert [received.attempt for event in batch.transactions[0] for _, received in event.calls] == [1, 3]
+
+
 def test_succeeded_handlers_of_the_parked_row_and_of_each_attempt_add_up() -> None:
     def fail_after_one_handler(events: Sequence[DecodedEvent]) -> Failed:
         events[0].succeeded_handlers.add("crm")

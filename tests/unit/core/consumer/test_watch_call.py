@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine, NullPool, create_engine, event, select
+from sqlalchemy import Engine, NullPool, Pool, SingletonThreadPool, create_engine, event, select
 from sqlalchemy.orm import Session
 
 from pillarbox import Received
@@ -31,8 +31,8 @@ def watch_failing_call() -> Iterator[None]:
         yield
 
 
-def create_database() -> Engine:
-    engine = create_engine("sqlite://", poolclass=NullPool, connect_args={"check_same_thread": False})
+def create_database(pool_class: type[Pool] = NullPool) -> Engine:
+    engine = create_engine("sqlite://", poolclass=pool_class, connect_args={"check_same_thread": False})
     create_table = "CREATE TABLE conformance_effect (seq INTEGER PRIMARY KEY, event_id, note)"
     event.listen(engine, "connect", lambda connection, _record: connection.execute(create_table))
     return engine
@@ -61,14 +61,6 @@ def read_in_a_thread(session: Session) -> None:
         pool.submit(read, session).result()
 
 
-def read_in_a_task(session: Session) -> None:
-    async def run() -> None:
-        read(session)
-
-    with ThreadPoolExecutor(1) as pool:
-        pool.submit(asyncio.run, run()).result()
-
-
 LATER_STEPS: dict[str, Callable[[Session], object]] = {
     "read": read,
     "flush": lambda session: (add(session), session.flush()),
@@ -77,7 +69,6 @@ LATER_STEPS: dict[str, Callable[[Session], object]] = {
     "rolled back savepoint": lambda session: session.begin_nested().rollback(),
     "read of another database": lambda session: session.execute(select(1), bind_arguments={"bind": create_database()}),
     "thread that has ended": read_in_a_thread,
-    "task that has ended": read_in_a_task,
 }
 
 
@@ -88,6 +79,15 @@ def test_later_step_does_not_hide_an_uncommitted_write(session: Session, step: s
         LATER_STEPS[step](session)
 
     assert not session.in_transaction()
+
+
+def test_task_that_has_ended_does_not_hide_a_write_although_its_thread_still_runs(session: Session) -> None:
+    async def read_in_a_task() -> None:
+        read(session)
+
+    with ThreadPoolExecutor(1) as pool, watch_failing_call():
+        write(session)
+        pool.submit(asyncio.run, read_in_a_task()).result()
 
 
 @pytest.mark.parametrize("change", [write, add])
@@ -192,3 +192,15 @@ def test_reader_does_not_discard_the_writes_of_a_thread_that_has_ended(session: 
             pool.submit(write, session).result()
 
     assert len(session.scalars(select(Note)).all()) == 1
+
+
+def test_reader_does_not_discard_the_writes_of_a_session_that_shares_its_connection() -> None:
+    engine = create_database(SingletonThreadPool)
+    with Session(engine) as writer, Session(engine) as reader:
+        write(writer)
+        with watch():
+            read(reader)
+
+        assert len(writer.scalars(select(Note)).all()) == 1
+
+    engine.dispose()
