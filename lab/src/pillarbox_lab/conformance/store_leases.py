@@ -33,6 +33,12 @@ class LeaseConformance:
         first.store.renew(60.0, [])
         assert list(second.store.refresh_members().relays) == ["b"]
 
+    def test_renewal_restores_the_registration_of_a_relay_with_leases(self, harness: StoreHarness) -> None:
+        relay = harness.relay("a").enter()
+        harness.relay("a").store.deregister()
+        relay.store.renew(60.0, relay.leases)
+        assert list(relay.store.refresh_members().relays) == ["a"]
+
     def test_a_partition_has_one_owner(self, harness: StoreHarness) -> None:
         first = harness.relay("a")
         second = harness.relay("b")

@@ -112,6 +112,7 @@ def test_pruning_dead_letters_releases_no_hold_of_another_destination_or_key(out
     prune(engine)
 
     assert read_hold_modes(outbox) == ["drain", "drain", "dead", "dead"]
+    assert outbox.rows("SELECT mode FROM pillarbox_hold WHERE due_at IS NOT NULL") == [("drain",)] * 2
 
 
 # Events that are in use

@@ -190,6 +190,10 @@ UNKNOWN_AGES = {
         [queue_broker(WAITING, OF_REFUNDS)],
     ),
     "one-broker-has-messages": ([process()], [queue_broker(EMPTY), queue_broker(WAITING), queue_broker(EMPTY)]),
+    "one-broker-refuses-and-the-next-lacks-the-queue": (
+        [process()],
+        [queue_broker(EMPTY), queue_broker(problem="denied"), queue_broker()],
+    ),
     "one-broker-refuses": ([process()], [queue_broker(EMPTY), queue_broker(problem="denied"), queue_broker(EMPTY)]),
 }
 

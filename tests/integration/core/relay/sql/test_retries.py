@@ -3,11 +3,13 @@
 import sqlite3
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from typing import Any
 
 import pytest
 from sqlalchemy import Connection, Engine
 
+from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.store import SettleResult
 from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.db.connections.transactions import Transactions
@@ -100,6 +102,23 @@ def test_both_transactions_of_a_deadlock_succeed(outbox: SqlOutbox) -> None:
     with outbox.engine.connect() as connection:
         attempts = connection.exec_driver_sql("SELECT attempts FROM pillarbox_ready").scalars().all()
     assert attempts == [2, 2]
+
+
+@pytest.mark.parametrize("shared_outbox", ["postgres"], indirect=True)
+def test_due_retry_does_not_overtake_an_earlier_one_that_is_locked(
+    outbox: SqlOutbox, engine_with_lock_timeout: Engine
+) -> None:
+    first, _ = outbox.add([event(), event()])
+    relay = outbox.relay("a")
+    relay.settle(parked=[park(delivery, "RETRY", -1) for delivery in relay.read()])
+
+    with outbox.engine.connect() as operator:
+        operator.exec_driver_sql(f"SELECT 1 FROM pillarbox_parked WHERE id = {first} FOR UPDATE")
+        store = SqlStore(engine_with_lock_timeout, relay_id="a", lease=60.0, pause=lambda _: operator.rollback())
+        with closing(store):
+            store.move_due(relay.leases, 10)
+
+    assert outbox.ordered_states() == ["PENDING", "PENDING"]
 
 
 @pytest.mark.parametrize("shared_outbox", ["sqlite"], indirect=True)

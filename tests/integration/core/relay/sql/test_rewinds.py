@@ -1,5 +1,6 @@
 """Each way to read and settle notices a rewind (lost commits). The tests edit the tables to simulate one."""
 
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
@@ -10,7 +11,7 @@ from pillarbox.brokers.database.connection import OutboxDatabase
 from pillarbox.brokers.database.publisher import DatabasePublisher
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.core.relay.repair.sql import requeue_deliveries
-from pillarbox.core.relay.sql.lost_commits import RewindDetector, message_exists
+from pillarbox.core.relay.sql.lost_commits import RewindDetector, SeenEvent, message_exists, report_rewind
 from pillarbox.core.relay.sql.settling import is_true
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.store import Delivery, PublishedMessage, ReadResult
@@ -219,7 +220,10 @@ def test_requeued_delivery_is_not_mistaken_for_a_rewind(outbox: SqlOutbox) -> No
 
 
 @on_sqlite
-def test_missing_event_is_reported_as_a_rewind_if_an_older_sent_event_was_not_pruned(outbox: SqlOutbox) -> None:
+@pytest.mark.parametrize("is_settled", [True, False], ids=["settled-before-an-error", "in-flight"])
+def test_missing_event_is_reported_as_a_rewind_if_an_older_sent_event_was_not_pruned(
+    outbox: SqlOutbox, is_settled: bool
+) -> None:
     outbox.add([event(), event(), event()])
     relay = outbox.relay()
     older, missing, _ = relay.read()
@@ -228,11 +232,27 @@ def test_missing_event_is_reported_as_a_rewind_if_an_older_sent_event_was_not_pr
         "UPDATE pillarbox_event SET recorded_at = '2020-01-01 00:00:00'",
         "UPDATE pillarbox_receipt SET sent_at = '2020-01-01 00:00:00'",
     )
-    detector = detector_after_sending(relay, missing)
+    detector = RewindDetector("a")
+    detector.note_read(ReadResult([missing], dangling=(), more=False))
+    if is_settled:
+        detector.note_settled(relay.settlement(sent=[missing]))
     outbox.delete_event_row(missing.key.id)
 
-    assert detector.check(Transactions(outbox.engine).write, after_error=True)
+    assert detector.check(Transactions(outbox.engine).write, after_error=is_settled)
     assert detector.lost is not None
+
+
+@on_sqlite
+def test_report_counts_the_row_ids_that_new_events_have_reused_as_lost(outbox: SqlOutbox) -> None:
+    survivor, reused, last = outbox.add([event(), event(), event()])
+    outbox.run(f"UPDATE pillarbox_event SET recorded_at = '2020-01-01 00:00:00' WHERE id = {survivor}")
+    lost = SeenEvent(last, "lost-event", seen_at=time.monotonic() - 3_600)
+
+    with outbox.engine.begin() as connection:
+        report_rewind(connection, lost, "a")
+
+    ((first_id, last_id, since),) = outbox.rows("SELECT first_id, last_id, affected_since FROM pillarbox_incident")
+    assert (first_id, last_id, str(since)[:10]) == (reused, last, "2020-01-01")
 
 
 # The database broker

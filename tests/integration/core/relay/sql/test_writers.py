@@ -105,6 +105,21 @@ def test_writer_from_before_a_restart_stays_listed_while_it_may_have_another_nam
         assert old_names < wait_until(store.open_transactions)
 
 
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+def test_writer_keeps_one_of_its_names_if_its_virtual_transaction_id_changes(outbox: SqlOutbox) -> None:
+    """PREPARE TRANSACTION changes that ID on some versions of PostgreSQL."""
+    if outbox.dialect != "postgresql":
+        pytest.skip("only PostgreSQL has virtual transaction IDs")
+    store = outbox.relay().store
+
+    with outbox.engine.connect() as writer:
+        insert.insert(writer, [insert.build_row(event())])
+        old_names = wait_until(store.open_transactions)
+
+        with replacing_sql(outbox.relay_engine, "virtualtransaction", "'-' || virtualtransaction"):
+            assert old_names & wait_until(store.open_transactions)
+
+
 @pytest.mark.matrix("each_case_and_database")
 def test_stale_list_of_transactions_is_not_trusted(outbox: SqlOutbox) -> None:
     """InnoDB refreshes the list only after 0.1 s without a read, so frequent readers keep it stale."""
