@@ -350,6 +350,7 @@ def test_a_lease_is_measured_from_before_its_statement(database: Database, clock
 
     assert member.has_valid_lease()
     assert not member.has_valid_lease(margin=2)
+    assert member.heartbeat_due_at < clock.monotonic()
 
     clock.advance(2)
     assert not member.has_valid_lease()
@@ -486,6 +487,8 @@ def test_a_busy_partition_is_not_read_but_is_released_only_after_a_lease(databas
     clock.advance(1)
     member.heartbeat()
     peer.heartbeat()
+    member.read(member.unread(), 1)
+    assert member.has_joined
     assert busy.id not in member.assignments
     assert peer.assignments[busy.id].next_offset == 0
 

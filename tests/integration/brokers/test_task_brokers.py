@@ -107,6 +107,12 @@ def test_on_redis_each_task_of_a_batch_needs_a_binding(redis: OwnRedis) -> None:
     assert redis.client.llen("celery") == outcomes.count(Confirmed()) > 0
 
 
+def test_on_redis_a_task_with_x_delay_needs_a_binding_even_if_its_exchange_is_unknown(redis: OwnRedis) -> None:
+    with create_app(redis.url) as app:
+        task = create_task(app, exchange="undeclared", routing_key="later", headers={"x-delay": 5_000})
+        assert_rejected(publish(app, task), "route")
+
+
 def test_a_task_reaches_each_queue_that_its_exchange_routes_to(redis: OwnRedis) -> None:
     queues = [Queue(name, Exchange("tasks", "topic"), routing_key="bill") for name in ("audit", "billing")]
     with create_app(redis.url, task_queues=queues) as app:

@@ -26,7 +26,7 @@ def create_producer() -> Any:
     return ScriptedProducer(lambda _: None)
 
 
-def report(offset: int | None, partition: int = 0) -> Any:
+def report(offset: int | None, partition: int | None = 0) -> Any:
     return SimpleNamespace(offset=lambda: offset, partition=lambda: partition)
 
 
@@ -67,10 +67,11 @@ def test_a_report_with_an_error_confirms_nothing_even_with_an_offset() -> None:
     batch = create_batch("orders", "orders")
     on_report = batch.create_callback(create_producer())
 
-    on_report(0, TIMED_OUT, report(6))
+    on_report(0, TIMED_OUT, report(6, partition=None))
     on_report(1, None, report(7))
 
     assert batch.outcomes == [None, Confirmed(0, 7)]
+    assert batch.failures[0].partition == -1
     assert batch.has_failure_report
 
 

@@ -239,6 +239,11 @@ def test_each_kind_of_commit_stores_the_id_of_each_topic(client: ScriptedConsume
     assert client.topic_ids == ["orders-1", "refunds-1"] * 3
 
 
+@pytest.mark.parametrize("metadata", ["", "written by another client"])
+def test_an_offset_of_another_client_has_no_topic_id(metadata: str) -> None:
+    assert read_topic_id(TopicPartition("orders", 0, 7, metadata)) == ""
+
+
 def test_closing_commits_the_newest_offsets_even_if_a_commit_is_in_flight(client: ScriptedConsumer) -> None:
     client.acknowledge({FIRST: 1, SECOND: 1})
     client.acknowledge({FIRST: 2, REFUNDS: 1})

@@ -95,6 +95,15 @@ def test_a_queues_tasks_leave_in_the_order_of_their_calls_and_in_groups_of_up_to
     ]
 
 
+def test_a_task_that_the_client_cannot_confirm_within_a_group_goes_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    shop = Shop()
+    monkeypatch.setattr(shop, "can_group", lambda task: number_of(task) != 3)
+
+    shop.publish(tasks(6))
+
+    assert shop.groups == [[0], [1, 2], [3], [4, 5]]
+
+
 def test_queues_take_turns() -> None:
     shop = Shop()
     shop.publish([*tasks(200), task(200, "urgent")])
