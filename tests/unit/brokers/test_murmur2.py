@@ -20,6 +20,7 @@ from pillarbox.brokers.ordering import murmur2, partition_of_key
 )
 def test_hash_matches_kafkas_test_vectors(data: bytes, signed: int) -> None:
     assert murmur2(data) == signed % 2**32
+    assert partition_of_key(data.decode(), 7) == signed % 2**31 % 7
 
 
 @given(st.text(st.characters(exclude_categories=["Cs"])), st.integers(1, 1024))

@@ -1,5 +1,6 @@
 """Per-key ordering: ordering keys, blocked keys, RabbitMQ's chained batches and Kafka's producer priming."""
 
+import socket
 from collections import Counter
 
 import pytest
@@ -58,7 +59,12 @@ def test_one_by_one_sends_nothing_behind_an_unconfirmed_message_of_the_same_key(
 
 @pytest.mark.parametrize(
     ("cause", "is_outage"),
-    [(ConnectionResetError(), False), (ConnectionRefusedError(), True), (BrokerUnavailableError("Down."), True)],
+    [
+        (ConnectionResetError(), False),
+        (ConnectionRefusedError(), True),
+        (socket.gaierror(), True),
+        (BrokerUnavailableError("Down."), True),
+    ],
 )
 def test_one_by_one_keeps_the_earlier_outcomes_after_an_exception(cause: Exception, is_outage: bool) -> None:
     def send(outgoing: Message) -> Outcome:

@@ -81,17 +81,21 @@ def test_safe_watermark_does_not_cover_the_events_that_were_sent_while_it_waited
     assert relay.partition.low_watermark == 2
 
 
-def test_watermark_that_was_proposed_under_an_earlier_lease_is_not_used(relay: RelayParts) -> None:
+@pytest.mark.parametrize("is_acquired_again", [True, False])
+def test_watermark_that_was_proposed_under_an_earlier_lease_is_not_used(
+    relay: RelayParts, is_acquired_again: bool
+) -> None:
     end_transaction = propose_watermark_behind_a_transaction(relay)
     relay.partition.releasing = True
     relay.rebalancer.release_surplus()
-    relay.rebalancer.rebalance_if_due(relay.now)
+    if is_acquired_again:
+        relay.rebalancer.rebalance_if_due(relay.now)
     run_busy(relay)
 
     end_transaction()
     run_busy(relay)
 
-    assert [relay.partitions.by_number[number].low_watermark for number in (0, 1)] == [0, 3]
+    assert {owned.number: owned.low_watermark for owned in relay.partitions if owned.low_watermark} == {1: 3}
 
 
 @pytest.mark.expects_event_below_watermark

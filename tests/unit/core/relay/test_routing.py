@@ -124,6 +124,20 @@ def test_an_outage_beside_tasks_keeps_what_is_known_about_each_event() -> None:
     assert unsent == Rejected("the broker has stopped", **outage)
 
 
+def test_a_batch_stays_in_flight_when_another_one_finds_its_broker_down() -> None:
+    waits = iter([lambda seconds: None, lambda seconds: [Unavailable("the broker has stopped")]])
+
+    class Pipelining(MemoryPublisher):
+        def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> InFlightBatch:
+            return next(waits)
+
+    with open_router(Pipelining(), Shop()) as router:
+        wait = router.begin([event("a"), task()])
+        router.publish([event("b")])
+
+        assert wait(0) is None
+
+
 def test_an_event_that_may_have_broken_its_connection_is_not_an_outage() -> None:
     interrupted = Unknown("connection reset")
     with open_router(MemoryPublisher(lambda message: interrupted), Shop()) as router:
