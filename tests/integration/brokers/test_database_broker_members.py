@@ -135,19 +135,19 @@ def database(sqlite_url: str) -> Iterator[Database]:
 def test_each_partition_is_committed_up_to_its_first_unacknowledged_message(database: Database) -> None:
     member = database.join()
     first, second = used_partitions(member)
-    first.next_offset, first.in_flight = 5, {4, 1, 3}
+    first.next_offset, first.in_flight = 10, {7, 8, 9}  # This set does not iterate in ascending order.
     second.next_offset, second.in_flight = 4, {2}
 
     def commit() -> list[int]:
         member.commit()
         return [database.offsets()[part.id][0] for part in (first, second)]
 
-    assert commit() == [1, 2]
+    assert commit() == [7, 2]
 
-    first.in_flight.remove(1)
+    first.in_flight.remove(7)
     second.in_flight.remove(2)
-    assert commit() == [3, 4]
-    assert sum(offset for offset, _ in database.offsets().values()) == 7
+    assert commit() == [8, 4]
+    assert sum(offset for offset, _ in database.offsets().values()) == 12
     assert member.has_joined
 
 

@@ -72,10 +72,18 @@ LATER_STEPS: dict[str, Callable[[Session], object]] = {
 }
 
 
-@pytest.mark.parametrize("step", LATER_STEPS)
-def test_later_step_does_not_hide_an_uncommitted_write(session: Session, step: str) -> None:
-    with watch_failing_call():
+def write_in_a_released_savepoint(session: Session) -> None:
+    with session.begin_nested():
         write(session)
+
+
+@pytest.mark.parametrize("change", [write, write_in_a_released_savepoint])
+@pytest.mark.parametrize("step", LATER_STEPS)
+def test_later_step_does_not_hide_an_uncommitted_write(
+    session: Session, step: str, change: Callable[[Session], None]
+) -> None:
+    with watch_failing_call():
+        change(session)
         LATER_STEPS[step](session)
 
     assert not session.in_transaction()

@@ -238,11 +238,11 @@ class InWorker(Capturing, TestCase):
         assert (self.stored(), take_sent()) == (["add"], [])
 
     def test_each_retry_survives_its_rollback(self):
-        for earlier_retries in (0, 2):
+        for request in ({}, {"retries": 2}, {"replaced_task_nesting": 2}):
             for options in ({}, {"countdown": 0}, {"task_id": "another"}):
-                with self.subTest(earlier_retries=earlier_retries, **options):
+                with self.subTest(**request, **options):
                     retry = atomic(lambda task, options=options: task.retry(**options))
-                    assert isinstance(run_in_worker(retry, retries=earlier_retries), Retry)
+                    assert isinstance(run_in_worker(retry, **request), Retry)
                     assert len(take_sent()) == 1
 
     def test_each_replacement_survives_its_rollback_with_a_result_backend_that_polls(self):
@@ -262,7 +262,7 @@ class InWorker(Capturing, TestCase):
             "map": (lambda: add.map([1, 2]), ["celery.map"]),
         }
         for name, (create, sent) in replacements.items():
-            for request in ({}, {"replaced_task_nesting": 1, "retries": 1}):
+            for request in ({}, {"retries": 1}, {"replaced_task_nesting": 1}):
                 with self.subTest(name, **request):
                     replace = atomic(lambda task, create=create: task.replace(create()))
                     assert isinstance(run_in_worker(replace, **request), Ignore)
@@ -287,8 +287,9 @@ class InWorker(Capturing, TestCase):
 
         with atomic():
             add.apply_async((1,), task_id="failed earlier", retries=1)
-        run_in_worker(atomic(work), retries=1, replaced_task_nesting=1)
-        assert (len(self.stored()), take_sent()) == (3, [])
+        run_in_worker(atomic(work), retries=1, replaced_task_nesting=2)
+        run_in_worker(atomic(work), retries=2, replaced_task_nesting=1)
+        assert (len(self.stored()), take_sent()) == (5, [])
 
     def test_an_eager_task_retries_and_is_replaced_without_the_outbox(self):
         @app.task(name="eager", bind=True, shared=False)
