@@ -72,6 +72,21 @@ def test_reused_row_id_in_one_partition_makes_the_same_read_start_again_in_all(
     }
 
 
+@pytest.mark.expects_event_below_watermark
+def test_batch_does_not_undo_a_reset_by_the_query_for_a_later_partition(relay: RelayParts) -> None:
+    set_watermarks(relay, 5_000)
+    relay.outbox.tables.ids = iter([5_001, 7, 2_000])
+    old_id, lowest_id, reused_id = relay.add(KEY, SECOND_PARTITION_KEY, KEY)
+    relay.reader.one_in_flight_per_key = relay.reader.has_backlog = True  # Each partition gets its own query.
+
+    batch = relay.read()
+    relay.publish(batch)
+
+    assert list_ids(batch) == [old_id, lowest_id]
+    assert relay.partition.low_watermark == 0
+    assert list_ids(relay.read()) == [reused_id]
+
+
 @pytest.mark.parametrize(("limit", "watermarks"), [(100, [0, 50, 0, 50]), (2, [0, 50, 0, 0]), (1, [0, 0, 0, 0])])
 def test_read_advances_the_low_watermark_only_where_it_has_found_no_row(
     relay: RelayParts, limit: int, watermarks: list[int]
