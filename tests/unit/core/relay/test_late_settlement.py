@@ -75,3 +75,20 @@ def test_repeated_settlement_does_not_restore_the_hold_of_a_replayed_event(harne
 
     assert [hold.mode for hold in harness.store.holds([ordering_key.partition_no], drain_only=False)] == ["drain"]
     assert [delivery.key for delivery in harness.store.read_parked(ordering_key, 10, 1_000).deliveries] == [head.key]
+
+
+def test_repeated_settlement_of_a_last_retry_leaves_a_dead_letter_that_can_be_replayed_again(harness: Harness) -> None:
+    """The first replay is undone, because a replayed row looks like one that this settlement has not written yet."""
+    relay = ManualRelay(harness.store).enter()
+    (head,) = relay.read()
+    partition_nos = [head.key.partition_no]
+    relay.settle(parked=[park(head, "RETRY", 0.0)], holds=[hold_on(head, "backoff", 0.0)])
+    settlement = relay.settlement(parked_again=[park(head, "DEAD")], holds=[hold_on(head, "dead")])
+    harness.store.settle(settlement)
+    harness.replay()
+
+    harness.store.settle(settlement)
+    assert [hold.mode for hold in harness.store.holds(partition_nos, drain_only=False)] == ["dead"]
+
+    harness.replay()  # This fails unless the event is a dead letter.
+    assert [hold.mode for hold in harness.store.holds(partition_nos, drain_only=False)] == ["drain"]
