@@ -13,7 +13,7 @@ from uuid import uuid4
 
 import pytest
 from celery import Celery
-from kombu import Exchange, Producer, Queue
+from kombu import Connection, Exchange, Producer, Queue
 from sqlalchemy import make_url
 
 from pillarbox import RelaySettings, relay_for
@@ -284,11 +284,17 @@ def test_an_unroutable_task_does_not_repeat_the_others_of_a_headers_exchange(eac
     assert confirmed == take_numbers(each_rabbitmq_url) == [n for n, region in enumerate(regions) if region == "eu"]
 
 
-@pytest.mark.parametrize("option", ["no_declare", "passive"])
+@pytest.mark.parametrize("option", ["no_declare", "passive", "no_declare of the queue"])
 def test_a_task_for_a_delaying_exchange_does_not_exempt_the_others_of_its_group(rabbitmq_url: str, option: str) -> None:
     """A delayed task needs no queue yet. The test server has no delaying exchange, but Pillarbox cannot know that."""
-    exchange = Exchange("amq.topic", "topic", **{option: True})
-    with create_app(rabbitmq_url, task_queues=[Queue("celery", exchange, routing_key="good")]) as app:
+    exchange = Exchange("amq.topic", "topic", no_declare=option == "no_declare", passive=option == "passive")
+    queue = Queue("celery", exchange, routing_key="good")
+    if option == "no_declare of the queue":
+        with Connection(rabbitmq_url) as connection:
+            queue.declare(channel=connection.default_channel)
+        queue.no_declare = True
+
+    with create_app(rabbitmq_url, task_queues=[queue]) as app:
         delayed = {"routing_key": "later", "headers": {"x-delay": 5_000}}
         options = [{"routing_key": "good"}, delayed, {"routing_key": "bad"}, delayed]
         outcomes = publish(app, [create_task(app, number, **chosen) for number, chosen in enumerate(options)])

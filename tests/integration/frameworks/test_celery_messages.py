@@ -29,7 +29,7 @@ from pillarbox.brokers.tasks.publisher import TaskPublisher
 from pillarbox.frameworks.celery import delay
 from pillarbox.frameworks.celery.capture import capture_events
 from services.waiting import wait_until
-from tests.support.frameworks.celery_tasks import capture_message
+from tests.support.frameworks.celery_tasks import capture_message, create_app, create_task
 from tests.support.frameworks.serving import count
 from tests.support.frameworks.workers import installed_engine
 from tests.support.servers.redis_server import own_redis
@@ -39,6 +39,7 @@ Fields = dict[str, Any]
 Calls = dict[str, Callable[[], Signature]]
 
 GENERATED_ID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[47][0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}")
+MALFORMED_URL = "redis://app:s3cret/x@127.0.0.1"
 PAST = datetime(2020, 1, 2, 3, 4, 5, tzinfo=UTC)
 QUEUES = ("celery", "routed", "topic", "urgent", "bound")
 
@@ -318,6 +319,22 @@ def test_redis_gets_the_messages_that_apply_async_sends(redis: Broker, engine: E
 
 def test_sqs_gets_the_messages_that_apply_async_sends(sqs: Broker, engine: Engine) -> None:
     compare_messages(sqs, engine)
+
+
+def test_a_stored_task_passes_through_the_applications_own_replacement_of_send_task() -> None:
+    with create_app("memory://") as app:
+        send_task = app.send_task
+        app.send_task = lambda *args, **options: send_task(*args, **options | {"queue": "acme"})
+
+        assert create_task(app).destination == "celery:shop/acme"
+
+
+@pytest.mark.parametrize("url", [MALFORMED_URL, [MALFORMED_URL], (MALFORMED_URL,)], ids=["str", "list", "tuple"])
+def test_a_malformed_broker_url_is_refused_without_quoting_its_password(url: object) -> None:
+    with pytest.raises(errors.InvalidUrlError) as raised:
+        create_task(create_app(url))
+
+    assert "s3cret" not in str(raised.value)
 
 
 class TenantTask(Task):  # type: ignore[misc]

@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from confluent_kafka import KafkaError
@@ -73,6 +74,17 @@ def test_a_report_with_an_error_confirms_nothing_even_with_an_offset() -> None:
     assert batch.outcomes == [None, Confirmed(0, 7)]
     assert batch.failures[0].partition == -1
     assert batch.has_failure_report
+
+
+def test_a_batch_has_failed_even_if_the_error_of_its_report_cannot_be_read() -> None:
+    batch = create_batch("orders")
+    on_report = batch.create_callback(create_producer())
+    error = Mock(**{"str.side_effect": UnicodeError})
+
+    with pytest.raises(UnicodeError):
+        on_report(0, error, report(None))
+
+    assert batch.has_failed
 
 
 @pytest.mark.parametrize("order", [(0, 1, 2), (2, 1, 0), (0, 2, 1), (1, 2, 0)])

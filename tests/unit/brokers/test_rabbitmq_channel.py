@@ -13,8 +13,8 @@ from pika.exceptions import ChannelClosedByBroker
 from pika.spec import Basic
 
 from pillarbox.brokers.ordering import OUT_OF_TIME, ChainedBatch
-from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable, Unknown, Withheld
-from pillarbox.brokers.rabbitmq.channel import ExchangeChannel
+from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
+from pillarbox.brokers.rabbitmq.channel import WINDOW_BYTES, ExchangeChannel, ExchangeChecks
 from pillarbox.brokers.rabbitmq.errors import ACCESS_REFUSED, NOT_FOUND
 from pillarbox.events.destination import Exchange
 from pillarbox.events.message import Message
@@ -47,11 +47,17 @@ class ScriptedChannel:
         properties.encode()
         self.sent.append(properties.message_id)
 
+    def exchange_declare(self, exchange: str, passive: bool, callback: Callable[[Any], None]) -> None:
+        assert passive, "a relay never creates an exchange"
+
     def close(self) -> None:
         self.is_open = False
 
-    def finish_opening(self) -> None:
+    def report_open(self) -> None:
         self._on_open(self)
+
+    def finish_opening(self) -> None:
+        self.report_open()
         self._on_ready(None)
 
     def ack(self, tag: int, *, multiple: bool = False) -> None:
@@ -148,6 +154,20 @@ def test_the_tag_zero_covers_all_messages_in_flight_only_with_multiple(session: 
 
     channel.ack(0, multiple=True)
     assert kinds(batch) == [Confirmed, Confirmed, None]
+
+
+def test_a_confirmed_large_message_makes_room_for_the_next_message_and_the_next_batch(session: Session) -> None:
+    small, large, successor = events("a1 b1 a2")
+    payload = bytes(WINDOW_BYTES)
+    _, channel = session.publish(small, large._replace(payload=payload), successor._replace(payload=payload))
+
+    channel.ack(2)
+    channel.ack(1)
+    assert channel.sent == ["a1", "b1", "a2"]
+
+    channel.ack(3)
+    session.publish(*events("c1"))
+    assert channel.sent == ["a1", "b1", "a2", "c1"]
 
 
 def test_nothing_is_sent_before_the_channel_is_in_confirm_mode(session: Session) -> None:
@@ -372,3 +392,26 @@ def test_messages_in_flight_may_have_arrived_only_if_their_missing_exchange_has_
 
     expected = Unknown if has_existed else Rejected
     assert kinds(batch) == [expected, expected, Withheld]
+
+
+# Checking an exchange
+
+
+@pytest.mark.parametrize(("reply_code", "is_usable"), [(ACCESS_REFUSED, True), (NOT_FOUND, False)])
+def test_a_newer_batch_gets_the_result_of_the_exchange_check_in_progress(
+    session: Session, reply_code: int, is_usable: bool
+) -> None:
+    """A user who may not check an exchange may still be permitted to publish to it."""
+    checks = ExchangeChecks(session)
+    older = list[Outcome | None]()
+    newer = list[Outcome | None]()
+    checks.check("shop", older.append)
+    channel = session.latest
+
+    checks.check("shop", newer.append)
+    assert session.latest is channel, "a second answer would find no callback, and break the connection"
+
+    channel.report_open()
+    channel.close_with(reply_code)
+    assert older == []
+    assert [outcome is None for outcome in newer] == [is_usable]

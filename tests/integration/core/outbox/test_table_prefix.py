@@ -182,7 +182,10 @@ def test_a_missing_outbox_is_reported_with_its_prefix(engine: Engine) -> None:
 
 
 @pytest.mark.parametrize("shared", ["postgres"], indirect=True)
-def test_after_a_caught_error_the_commit_looks_for_each_event_in_its_own_outbox(engine: Engine) -> None:
+@pytest.mark.parametrize("has_same_id", [False, True])
+def test_after_a_caught_error_the_commit_looks_for_each_event_in_its_own_outbox(
+    engine: Engine, has_same_id: bool
+) -> None:
     with engine.begin() as connection:
         first = SHOP.add(connection, make_event("a"), to="things").id
         inner = connection.begin_nested()
@@ -190,7 +193,8 @@ def test_after_a_caught_error_the_commit_looks_for_each_event_in_its_own_outbox(
         with pytest.raises(ProgrammingError):
             connection.execute(text("SELECT * FROM nowhere"))
         inner.rollback()
-        second = BILLING.add(connection, make_event("c"), to="things").id
+        event = Event({}, type="t", id=first if has_same_id else None)
+        second = BILLING.add(connection, event, to="things").id
     assert (stored_ids(engine, "shop_"), stored_ids(engine, "billing_")) == ([str(first)], [str(second)])
 
 

@@ -211,6 +211,14 @@ def test_idle_relay_finds_each_kind_of_work(relay: RelayParts, work: str) -> Non
     assert relay.housekeeping.is_outbox_empty(relay.now)
 
 
+def test_idle_relay_reads_an_empty_partition_until_its_crash_loop_has_ended(relay: RelayParts) -> None:
+    relay.partition.crashes = relay.partition.recovery_max_id = 2
+    assert relay.housekeeping.prepare_pending_work(relay.housekeeping.poll(relay.now), relay.now)
+
+    relay.read()
+    assert not relay.housekeeping.prepare_pending_work(relay.housekeeping.poll(relay.now), relay.now)
+
+
 @pytest.mark.parametrize("work", [None, "new", "scheduled", "replayed"])
 def test_relay_without_partitions_reports_an_empty_outbox_only_if_no_partition_has_work(
     relay: RelayParts, work: str | None

@@ -8,12 +8,13 @@ from unittest.mock import Mock
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.brokers.publishing import Unavailable
 from pillarbox.core.relay.run_state import RunState
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sender import PublishedBatch, Sender
 from pillarbox.core.relay.sql.broker_registry import BrokerRegistry
 from pillarbox.core.relay.sql.wakeup import CommitWatcher
-from pillarbox.errors import BrokerMismatchError, DatabaseUnavailableError
+from pillarbox.errors import BrokerMismatchError, BrokerUnavailableError, DatabaseUnavailableError
 from pillarbox.events.message import Message
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
@@ -23,6 +24,7 @@ from tests.support.fake_clock import FakeClock
 from tests.support.instances import record_instances
 from tests.support.relay.failures import key_in_partition
 from tests.support.relay.in_memory import make_relay, message, running, settings
+from tests.support.relay.outbox_forms import TASK_QUEUE, OutboxForm
 from tests.support.threads import NewThreads
 
 
@@ -103,6 +105,28 @@ def test_idle_relay_drops_a_partition_whose_lease_its_heartbeat_cannot_renew() -
             outbox.tables.partitions[0].token += 1
 
         wait_until(lambda: relay.stats.revoked)
+
+
+def test_relay_with_the_wrong_broker_acquires_no_partition(scripted: ScriptedRelay) -> None:
+    registry = Mock(BrokerRegistry)
+    registry.check.side_effect = BrokerMismatchError("The outbox publishes to another broker.")
+
+    scripted.run(iter([1, 1]), broker_registry=registry)
+
+    assert scripted.runner.stats.acquired == 0
+
+
+def test_task_behind_an_event_is_sent_while_the_broker_for_events_is_unavailable() -> None:
+    key = key_in_partition(0)
+    outbox = MemoryOutbox()
+    outbox.add([message(key, 1), message(key, 2, TASK_QUEUE)])
+    events = MemoryPublisher()
+    events.open = Mock(side_effect=BrokerUnavailableError("The broker is down."))
+    events.answer = lambda _: Unavailable("The broker is down.")
+    relay = OutboxForm("events-after-a-task").apply(make_relay(outbox, events))
+
+    with running(relay):
+        wait_until(lambda: outbox.states()[2, 0] == "SENT")
 
 
 def test_relay_checks_its_broker_between_acquiring_a_partition_and_reading_it(scripted: ScriptedRelay) -> None:

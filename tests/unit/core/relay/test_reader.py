@@ -223,6 +223,32 @@ def test_partition_that_crashes_relays_is_read_only_after_the_warmup_and_one_eve
     assert list_ids(relay.read()) == [1]
 
 
+def test_parked_events_wait_while_another_partition_recovers_from_a_crash(relay: RelayParts) -> None:
+    """Otherwise a crash would count against both events, and the harmless one could become a dead letter."""
+    replay(relay, *add_dead_letters(relay, KEY, SECOND_PARTITION_KEY))
+    for partition in list(relay.partitions)[:2]:
+        partition.crashes = ISOLATION_THRESHOLD
+        partition.recovery_max_id = 2
+
+    first = relay.read()
+    assert (list_ids(first), relay.read()) == ([1], None)
+
+    relay.publish(first)
+    assert list_ids(relay.read()) == [2]
+
+
+def test_recovery_that_waits_for_a_retry_does_not_block_the_recovery_of_another_partition(relay: RelayParts) -> None:
+    relay.add(KEY)
+    relay.publisher.answer = lambda _: Rejected("busy")
+    relay.work()
+    relay.add(SECOND_PARTITION_KEY)
+    for partition in list(relay.partitions)[:2]:
+        partition.crashes = 1
+        partition.recovery_max_id = 2
+
+    assert list_ids(relay.read()) == [2]
+
+
 # Parking a backlog during an outage
 
 
