@@ -42,16 +42,18 @@ def test_publish_is_recorded_only_for_the_relay_that_made_it(outbox: SqlOutbox) 
         assert connection.exec_driver_sql("SELECT relay_id FROM pillarbox_relay WHERE has_published").all() == [("a",)]
 
 
+@pytest.mark.parametrize("limit", [2, 1], ids=["the retry moves nothing", "the retry moves a later event"])
 def test_due_event_is_reported_although_the_reply_to_its_move_was_lost(
-    outbox: SqlOutbox, monkeypatch: pytest.MonkeyPatch
+    outbox: SqlOutbox, monkeypatch: pytest.MonkeyPatch, limit: int
 ) -> None:
-    row_id = outbox.schedule(event(key="a"), 30)
+    first = outbox.schedule(event(key="a"), 30)
+    second = outbox.schedule(event(key="a"), 40)
     outbox.advance_time(60)
     store = outbox.store("a")
     store.register(600.0)
     leases = [partition.lease for partition in store.acquire(range(PARTITIONS))]
     for lease in leases:
-        outbox.edit_partition(lease.partition_no, low_watermark=row_id)
+        outbox.edit_partition(lease.partition_no, low_watermark=second)
     write = store.database.write
 
     def write_twice(work: Callable[[Connection], object]) -> object:
@@ -59,4 +61,4 @@ def test_due_event_is_reported_although_the_reply_to_its_move_was_lost(
         return write(work)
 
     monkeypatch.setattr(store.database, "write", write_twice)
-    assert min(store.move_due(leases, 10).values()) == row_id
+    assert min(store.move_due(leases, limit).values()) == first
