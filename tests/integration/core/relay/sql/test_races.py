@@ -9,7 +9,7 @@ from pillarbox.core.relay.sql import leases
 from pillarbox.core.relay.sql.statements import LeaseTerms
 from pillarbox.core.relay.sql.store import statements_for
 from pillarbox.core.relay.store import Span
-from pillarbox_lab.conformance.store_harness import MAX_BYTES, PARTITIONS, event, keys_in_partition, park
+from pillarbox_lab.conformance.store_harness import MAX_BYTES, PARTITIONS, event, hold_on, keys_in_partition, park
 from tests.support.outbox.races import before_statement, count_locked
 from tests.support.outbox.sql_outbox import SqlOutbox
 from tests.support.relay.dead_letters import repair
@@ -109,6 +109,21 @@ def test_retry_cannot_be_discarded_between_the_check_for_that_and_its_settlement
         relay.settle(parked_again=retries)
 
     assert counts == [2]
+
+
+def test_hold_is_locked_before_the_check_that_it_is_empty(outbox: SqlOutbox) -> None:
+    """Otherwise an operator could replay an event behind the hold, and the relay would still delete the hold."""
+    outbox.add([event(key="a")])
+    relay = outbox.relay()
+    (dead,) = relay.read()
+    hold = hold_on(dead, "drain")
+    relay.settle(parked=[park(dead, "DEAD")], holds=[hold])
+    count_locked_holds = partial(count_locked, outbox, "pillarbox_hold")
+
+    with before_statement(outbox.relay_engine, "p.state IN ('HELD', 'RETRY')", count_locked_holds) as counts:
+        relay.settle(freed=[hold.ordering_key])
+
+    assert counts == [1]
 
 
 def test_large_event_that_is_deleted_before_its_payload_is_fetched_is_dangling(outbox: SqlOutbox) -> None:

@@ -12,6 +12,7 @@ from pillarbox.core.outbox.sql import insert
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.watermark import HIDDEN_TRANSACTIONS
 from pillarbox.db.connections.engines import create_own_engine
+from pillarbox.errors import DatabaseError
 from pillarbox_lab.conformance.store_harness import event
 from services.access import DATABASES, unique
 from services.waiting import wait_until
@@ -147,6 +148,17 @@ def test_list_that_shows_an_earlier_query_of_the_relay_is_not_trusted(outbox: Sq
     with replacing_sql(outbox.relay_engine, r"/\* \w+ \*/", "/* earlier */") as changed_statements:
         wait_until(lambda: store.open_transactions() is None or changed_statements)
         assert store.open_transactions() is None
+
+
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+def test_failed_listing_is_not_mistaken_for_a_missing_privilege(outbox: SqlOutbox) -> None:
+    """Without the privilege, the watermark passes an open transaction after ``late_commit``."""
+    if outbox.dialect == "postgresql":
+        pytest.skip("only MySQL and MariaDB require a privilege")
+    store = outbox.relay().store
+
+    with replacing_sql(outbox.relay_engine, "trx_started", "missing_column"), pytest.raises(DatabaseError):
+        store.open_transactions()
 
 
 @pytest.mark.matrix("each_case_on_mysql_and_postgres")
