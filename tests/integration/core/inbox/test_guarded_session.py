@@ -354,3 +354,27 @@ def test_second_commit_is_allowed_if_listeners_only_add_to_their_collected_chang
             session.commit()
 
     assert indexed == ["first", "second"]
+
+
+def test_second_commit_is_allowed_if_no_listener_runs_after_a_commit(session: Session, connection: Connection) -> None:
+    listen(session, "before_commit", lambda _: session.info.update(new=list(session.new)))
+
+    with run_handler(session):
+        for note in ("first", "second"):
+            add(session, note)
+            session.commit()
+
+    assert read_notes(connection) == ["first", "second"]
+
+
+@pytest.mark.filterwarnings("ignore:.*after_commit listeners do not run")
+def test_single_value_in_info_does_not_count_as_collected_changes(session: Session, connection: Connection) -> None:
+    listen(session, "after_commit", lambda _: None)
+
+    with run_handler(session):
+        session.info["tenant"] = "north"
+        session.commit()
+        with session.begin_nested():
+            add(session)
+
+    assert read_notes(connection) == ["added"]

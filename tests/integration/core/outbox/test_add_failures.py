@@ -104,6 +104,20 @@ def test_a_lost_plain_connection_raises_the_drivers_exception(engine: Engine) ->
         connection.invalidate()
 
 
+@on_drivers("postgres-psycopg")
+def test_a_connection_lost_in_a_savepoint_raises_the_usual_exception(engine: Engine) -> None:
+    """Applications retry a transaction if its error has ``connection_invalidated``."""
+    outbox = Outbox(engine)
+
+    with engine.connect() as connection:
+        savepoint = connection.begin_nested()
+        kill(engine, session_id(connection))
+        with pytest.raises(DBAPIError) as caught, savepoint:
+            outbox.add(connection, order_created(unique_order_name()), to="orders")
+
+    assert caught.value.connection_invalidated
+
+
 @on_drivers(*SERVERS)
 def test_a_connection_lost_before_the_commit_leaves_neither_row(engine: Engine) -> None:
     outbox, name, admin_engine = (

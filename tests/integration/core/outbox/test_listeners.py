@@ -7,11 +7,19 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+import pytest
 from sqlalchemy import Engine, event
 
 from pillarbox import Outbox
 from tests.support.deadlines import FOREVER
-from tests.support.outbox.shop import count_events, on_drivers, order_created, unique_order_name
+from tests.support.outbox.shop import (
+    count_events,
+    count_orders,
+    insert_order,
+    on_drivers,
+    order_created,
+    unique_order_name,
+)
 
 
 @on_drivers("postgres-psycopg", "mysql-pymysql")
@@ -32,6 +40,23 @@ def test_the_first_add_does_not_break_a_thread_that_is_connecting(engine: Engine
         finally:
             added.set()
         other_thread.result()
+
+
+@on_drivers("postgres-psycopg")
+@pytest.mark.parametrize(("end", "orders"), [("commit", 2), ("rollback", 1)])
+def test_the_first_add_does_not_break_a_savepoint_of_another_connection(engine: Engine, end: str, orders: int) -> None:
+    before, inside = unique_order_name(), unique_order_name()
+
+    with engine.begin() as connection:
+        insert_order(connection, before)
+        savepoint = connection.begin_nested()
+        insert_order(connection, inside)
+
+        with engine.begin() as other:
+            Outbox().add(other, order_created(unique_order_name()), to="orders")
+        getattr(savepoint, end)()
+
+    assert count_orders(engine, before) + count_orders(engine, inside) == orders
 
 
 @on_drivers("postgres-psycopg", "mysql-pymysql")

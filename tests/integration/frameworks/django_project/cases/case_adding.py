@@ -212,6 +212,13 @@ class InTransactionTestCase(CommonCases, TransactionTestCase):
             column("TRUNCATE shop_reservation")
         assert count_events() == 0
 
+    @skipUnless(connection.vendor != "mysql", "MySQL commits DDL implicitly")
+    def test_transactional_ddl_commits_together_with_an_event(self):
+        with atomic(), connection.cursor() as cursor:
+            outbox.add(order_placed())
+            cursor.execute("DROP TABLE IF EXISTS nothing")
+        assert count_events() == 1
+
     @skipUnless(connection.vendor == "mysql", "only MySQL commits DDL implicitly")
     def test_ddl_is_refused_after_any_kind_of_add_and_any_later_step(self):
         with atomic():
