@@ -166,7 +166,8 @@ def test_add_all_keeps_the_order_and_uses_a_constant_number_of_statements(engine
             with capture_statements(engine) as statements:
                 outbox.add_all(connection, map(order_created, batch), to=["orders", "audit"])
             # On MySQL, a batch with several destinations first checks that Debezium does not publish the outbox.
-            assert len(statements) <= 3 + (engine.dialect.name in ("mysql", "mariadb"))
+            # On SQLite, the first event has a statement of its own.
+            assert len(statements) <= 3 + (engine.dialect.name != "postgresql")
     query = (
         "SELECT e.aggregate_id, count(*) FROM pillarbox_event e JOIN pillarbox_ready r ON r.id = e.id "
         "WHERE e.id >= (SELECT id FROM pillarbox_event WHERE aggregate_id = :first) "

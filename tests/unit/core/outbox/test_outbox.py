@@ -201,14 +201,15 @@ def rows(count: int, size: int = 100) -> list[Row]:
 
 @pytest.mark.parametrize(
     ("dialect", "statements_for_one", "statements_for_many"),
-    [("postgresql", 1, 1), ("mysql", 2, 3), ("mariadb", 2, 3), ("sqlite", 2, 3)],
+    [("postgresql", 1, 1), ("mysql", 2, 3), ("mariadb", 2, 3), ("sqlite", 2, 4)],
 )
 def test_any_executor_can_run_the_writes(dialect: str, statements_for_one: int, statements_for_many: int) -> None:
     recorder = RecordingExecutor()
     assert insert_with(recorder, dialect, rows(1)) == [41]
     assert len(recorder.statements) == statements_for_one
     recorder = RecordingExecutor()
-    assert insert_with(recorder, dialect, rows(500)) == list(range(500))
+    row_ids = [41, *range(499)] if dialect == "sqlite" else list(range(500))  # SQLite inserts the first event alone.
+    assert insert_with(recorder, dialect, rows(500)) == row_ids
     assert len(recorder.statements) == statements_for_many
     assert insert_with(recorder, dialect, []) == []
 
