@@ -367,6 +367,7 @@ def _pending_calls_of(target: Session | Connection) -> list[str]:
             event.listen(target, "after_soft_rollback", _after_session_rollback)
         else:
             event.listen(target, "commit", _before_connection_commit, insert=True)
+            event.listen(target, "commit_twophase", _before_twophase_commit, insert=True)
             event.listen(target, "prepare_twophase", _refuse_pending_calls)
             event.listen(target, "rollback", _forget_pending_calls)
             event.listen(target, "rollback_twophase", _forget_pending_calls)
@@ -413,4 +414,14 @@ def _before_connection_commit(connection: Connection) -> None:
     except NotAwaitedError:
         _forget_pending_calls(connection)
         connection.dialect.do_rollback(connection.connection)
+        raise
+
+
+def _before_twophase_commit(connection: Connection, xid: object, is_prepared: bool) -> None:
+    """Like `_before_connection_commit`. A connection can commit a two-phase transaction without preparing it first."""
+    try:
+        _refuse_pending_calls(connection)
+    except NotAwaitedError:
+        _forget_pending_calls(connection)
+        connection.dialect.do_rollback_twophase(connection, xid, is_prepared)
         raise

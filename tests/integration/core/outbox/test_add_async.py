@@ -9,7 +9,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine
+from sqlalchemy import Connection, Engine
 from sqlalchemy.ext.asyncio import (
     AsyncConnection,
     AsyncEngine,
@@ -307,6 +307,23 @@ def test_an_unawaited_add_fails_a_two_phase_commit_but_not_the_next_one(
 
     run(async_engine, scenario)
     assert count_orders(reader, name) == 1
+
+
+@on_drivers("mysql-asyncmy", fixture="async_engine")
+@pytest.mark.filterwarnings("ignore:.*(PB-032|never awaited)")
+def test_an_unawaited_add_fails_a_two_phase_commit_without_prepare(async_engine: AsyncEngine, reader: Engine) -> None:
+    name = unique_order_name()
+
+    async def scenario() -> None:
+        async with async_engine.connect() as connection:
+            transaction = await connection.run_sync(Connection.begin_twophase)
+            await save(connection, name)
+            add(connection)
+            with pytest.raises(NotAwaitedError):
+                await connection.run_sync(lambda _: transaction.commit())
+
+    run(async_engine, scenario)
+    assert count_orders(reader, name) == 0
 
 
 def test_a_sync_async_mismatch_names_the_class_to_use(async_engine: AsyncEngine) -> None:
