@@ -84,19 +84,26 @@ class TaskBatch(MessageBatch):
                 self._queues[destination] = _Queue()
             self._queues[destination].waiting.append(index)
 
-        self._turns = list(self._queues.values())
+        self._turns = deque(self._queues.values())
+        self._postponed: list[_Queue] = []  # The next task of these queues is in `unanswered_ids`.
 
     def next_group(self) -> list[int]:
         """Return the indexes of the next tasks to send, which have one destination. Return none if no task is left."""
-        self._turns = [queue for queue in self._turns if queue.waiting]
-        if not self._turns:
+        while self._turns:
+            queue = self._turns.popleft()
+            if not queue.waiting:
+                continue
+
+            if not self._unanswered_rank_of(queue.waiting[0]):
+                return self._take_turn(queue)
+            self._postponed.append(queue)
+
+        if not self._postponed:
             return []
 
-        queue = min(self._turns, key=lambda queue: self._unanswered_rank_of(queue.waiting[0]))
-        self._turns.remove(queue)
-        self._turns.append(queue)
-
-        return [queue.waiting.popleft() for _ in range(self._choose_group_size(queue))]
+        queue = min(self._postponed, key=lambda queue: self._unanswered_rank_of(queue.waiting[0]))
+        self._postponed.remove(queue)
+        return self._take_turn(queue)
 
     def record_answers(self, group: list[int], outcomes: Sequence[Outcome]) -> None:
         """Record the broker's answer for each task of a group."""
@@ -165,6 +172,10 @@ class TaskBatch(MessageBatch):
                 self.outcomes[index] = _not_tried(self._last_refusals[route]) if only_fails else OUT_OF_TIME
 
         return self.results()
+
+    def _take_turn(self, queue: _Queue) -> list[int]:
+        self._turns.append(queue)
+        return [queue.waiting.popleft() for _ in range(self._choose_group_size(queue))]
 
     def _choose_group_size(self, queue: _Queue) -> int:
         if queue.has_been_interrupted or not queue.has_accepted_previous:
