@@ -2,6 +2,7 @@
 
 import ast
 import inspect
+from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
@@ -47,12 +48,18 @@ def _describe_tables() -> dict[str, list[str]]:
     comments = _read_comments()
     sections = {}
     latest: dict[str, str] = {}  # A column without a comment means the same as the last column of that name.
+    descriptions: dict[str, dict[str, str]] = defaultdict(dict)
     for metadata in (schema.outbox_metadata, schema.inbox_metadata, schema.archive_metadata):
+        if metadata is schema.archive_metadata:  # Its columns are copies from these tables.
+            for original in ("pillarbox_parked", "pillarbox_receipt", "pillarbox_event"):
+                latest |= descriptions[original]
+
         for name, definition in metadata.tables.items():
             rows = []
             for column in definition.columns:
                 key = f"{name}.{column.name}"
                 latest[column.name] = require(comments.get(key) or latest.get(column.name), key)
+                descriptions[name][column.name] = latest[column.name]
                 rows.append((f"`{column.name}`", _describe_type(column), prose(latest[column.name])))
             sections[name] = [
                 f"## {name}",
