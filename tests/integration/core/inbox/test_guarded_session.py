@@ -21,6 +21,7 @@ from pillarbox.db.connections.engines import sqlite_engine
 from pillarbox.errors import HandlerEndedTransactionError
 from pillarbox_lab.conformance.consumer_harness import effect, write_effect
 from tests.support.consumer.notes import Note
+from tests.support.databases.savepoints import IN_RELEASED_SAVEPOINTS, Place
 
 Step = Callable[[Session], object]
 
@@ -119,6 +120,32 @@ def test_first_refusal_fails_its_own_handler_and_not_the_next_one(connection: Co
     assert not connection.in_transaction()
 
 
+@pytest.mark.parametrize("call", ["statement", "connection", "transaction"])
+@pytest.mark.parametrize("depth", [1, 2])
+def test_commit_inside_a_savepoint_fails_the_handler_although_the_savepoint_rolls_back(
+    connection: Connection, call: str, depth: int
+) -> None:
+    transaction: Any = connection.get_transaction()
+    commits: dict[str, Callable[[], object]] = {
+        "statement": lambda: connection.exec_driver_sql("COMMIT"),
+        "connection": lambda: connection.commit(),
+        "transaction": transaction.commit,
+    }
+
+    def handle() -> None:
+        savepoints = [connection.begin_nested() for _ in range(depth)]
+        with suppress(HandlerEndedTransactionError):
+            commits[call]()
+        for savepoint in reversed(savepoints):
+            savepoint.close()
+
+    with (
+        pytest.raises(HandlerEndedTransactionError, match=r"commit|COMMIT"),
+        TransactionGuard(connection).protect("only"),
+    ):
+        handle()
+
+
 def test_guard_protects_each_later_transaction_of_its_connection(connection: Connection) -> None:
     guard = TransactionGuard(connection)
     with guard.protect("first"):
@@ -173,6 +200,19 @@ UNDONE: dict[str, list[Step]] = {
 def test_rollback_or_close_with_something_to_undo_fails_the_attempt(session: Session, steps: str, end: str) -> None:
     with run_refused_handler(session):
         for step in UNDONE[steps]:
+            step(session)
+        getattr(session, end)()
+
+
+@pytest.mark.parametrize("end", ["rollback", "close"])
+@pytest.mark.parametrize("step", [write, write_event, fail_to_read])
+@pytest.mark.parametrize("place", IN_RELEASED_SAVEPOINTS)
+def test_rollback_or_close_that_would_undo_a_released_savepoint_fails_the_attempt(
+    session: Session, place: Place, step: Step, end: str
+) -> None:
+    with run_refused_handler(session):
+        session.commit()
+        with place(session):
             step(session)
         getattr(session, end)()
 
@@ -269,8 +309,14 @@ def test_changes_that_an_overridden_commit_makes_last_are_written(connection: Co
     assert read_notes(connection) == ["added", "audit"]
 
 
+def write_in_a_savepoint(session: Session) -> None:
+    with session.connection().begin_nested():  # A savepoint of the session would run the listener by itself.
+        write(session)
+
+
 @pytest.mark.parametrize(
-    ("steps", "commits"), [([], 1), ([write, read], 2), ([write, Session.commit, read], 2), ([write_event], 1)]
+    ("steps", "commits"),
+    [([], 1), ([write, read], 2), ([write_in_a_savepoint], 2), ([write, Session.commit, read], 2), ([write_event], 1)],
 )
 def test_before_commit_listener_runs_again_only_for_business_data_after_the_last_commit(
     session: Session, connection: Connection, steps: list[Step], commits: int

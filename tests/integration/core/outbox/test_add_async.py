@@ -243,6 +243,11 @@ async def forget_a_call_before_a_savepoint_that_rolls_back(caller: Any) -> None:
     await savepoint.rollback()
 
 
+async def forget_a_call_in_a_savepoint_whose_inner_one_rolls_back(caller: Any) -> None:
+    async with caller.begin_nested():
+        await forget_a_call_before_a_savepoint_that_rolls_back(caller)
+
+
 async def forget_a_call_in_the_second_transaction(caller: Any) -> None:
     await add(caller)
     await caller.commit()
@@ -265,6 +270,7 @@ async def forget_a_call_and_await_one_from_before_a_rollback(caller: Any) -> Non
         forget_a_call_beside_a_task,
         forget_a_call_in_a_released_savepoint,
         forget_a_call_before_a_savepoint_that_rolls_back,
+        forget_a_call_in_a_savepoint_whose_inner_one_rolls_back,
         forget_a_call_in_the_second_transaction,
         forget_a_call_and_await_one_from_before_a_rollback,
     ],

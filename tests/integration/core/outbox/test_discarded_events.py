@@ -83,6 +83,11 @@ def add_in_a_released_savepoint(session: Session) -> str:
         return add(session)
 
 
+def add_in_two_released_savepoints(session: Session) -> str:
+    with session.begin_nested(), session.begin_nested():
+        return add(session)
+
+
 def add_in_an_open_savepoint(session: Session) -> str:
     session.begin_nested()
     return add(session)
@@ -117,6 +122,7 @@ LOSING_PROGRAMS = [
     add_after_another_sessions_commit,
     add_after_a_rollback,
     add_in_a_released_savepoint,
+    add_in_two_released_savepoints,
     add_in_an_open_savepoint,
     add_before_a_savepoint_that_rolls_back,
     add_in_a_savepoint_whose_inner_savepoints_roll_back,
@@ -131,6 +137,11 @@ def flush_and_add(session: Session) -> None:
     session.add(Order(name="discarded"))
     session.flush()
     add(session)
+
+
+def flush_and_add_in_a_released_savepoint(session: Session) -> None:
+    with session.begin_nested():
+        flush_and_add(session)
 
 
 def add_after_a_new_object(session: Session) -> None:
@@ -216,6 +227,7 @@ def add_and_fail_to_commit(session: Session) -> None:
 
 CORRECT_PROGRAMS = [
     flush_and_add,
+    flush_and_add_in_a_released_savepoint,
     add_after_a_new_object,
     add_before_a_new_object,
     add_before_a_modification,

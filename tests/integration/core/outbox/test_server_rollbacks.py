@@ -24,6 +24,7 @@ from pillarbox.testing import OutboxRecorder
 from services.access import fresh_database
 from services.mysql import mariadb, mysql
 from services.own_mysql import own_mysql
+from tests.support.databases.savepoints import IN_SAVEPOINTS, Place
 from tests.support.frameworks.django_example import Project, run_script
 from tests.support.outbox.shop import (
     count_events,
@@ -268,5 +269,36 @@ def test_neither_another_error_nor_a_savepoint_hides_a_rollback_in_any_transacti
             with pytest.raises(TransactionAbortedError, match="1 event"):
                 connection.commit()
             connection.rollback()
+
+    assert (count_orders(engine, name), count_events(engine, name)) == (0, 0)
+
+
+@on_drivers("mariadb-pymysql")
+@pytest.mark.parametrize("place", IN_SAVEPOINTS)
+def test_an_add_in_a_savepoint_is_refused_after_a_deadlock(engine: Engine, place: Place) -> None:
+    with engine.connect() as connection:
+        fail_with(connection, DEADLOCK, rolls_back=True)
+
+        with place(connection), pytest.raises(TransactionAbortedError, match="deadlock"):
+            Outbox(engine).add(connection, order_created("x"), to="orders")
+
+
+@on_drivers("mariadb-pymysql")
+@pytest.mark.parametrize("depth", [1, 2])
+def test_a_deadlock_in_a_savepoint_blocks_the_commit_if_an_earlier_event_is_lost(engine: Engine, depth: int) -> None:
+    name = unique_order_name()
+    with engine.connect() as connection:
+        Outbox(engine).add(connection, order_created(name), to="orders")
+        savepoints = [connection.begin_nested() for _ in range(depth)]
+        fail_with(connection, DEADLOCK, rolls_back=True)
+        for savepoint in reversed(savepoints):
+            with pytest.raises(OperationalError, match="does not exist"):
+                savepoint.rollback()
+
+        insert_order(connection, name)
+        with pytest.raises(TransactionAbortedError, match="deadlock"):
+            Outbox(engine).add(connection, order_created(name), to="orders")
+        with pytest.raises(TransactionAbortedError, match="1 event"):
+            connection.commit()
 
     assert (count_orders(engine, name), count_events(engine, name)) == (0, 0)

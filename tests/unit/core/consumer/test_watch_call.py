@@ -16,6 +16,7 @@ from pillarbox.core.consumer.transactions.second_sessions import watch_call
 from pillarbox.errors import UncommittedWritesError
 from pillarbox_lab.conformance.consumer_harness import write_effect
 from tests.support.consumer.notes import Note
+from tests.support.databases.savepoints import PLACES, Place
 
 
 def handle(received: Received[Any]) -> None: ...
@@ -72,19 +73,26 @@ LATER_STEPS: dict[str, Callable[[Session], object]] = {
 }
 
 
-def write_in_a_released_savepoint(session: Session) -> None:
-    with session.begin_nested():
-        write(session)
-
-
-@pytest.mark.parametrize("change", [write, write_in_a_released_savepoint])
+@pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("step", LATER_STEPS)
-def test_later_step_does_not_hide_an_uncommitted_write(
-    session: Session, step: str, change: Callable[[Session], None]
-) -> None:
+def test_later_step_does_not_hide_an_uncommitted_write(session: Session, step: str, place: Place) -> None:
     with watch_failing_call():
-        change(session)
+        with place(session):
+            write(session)
         LATER_STEPS[step](session)
+
+    assert not session.in_transaction()
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_read_or_committed_write_in_a_savepoint_does_not_fail_the_call(session: Session, place: Place) -> None:
+    with watch():
+        with place(session):
+            write(session)
+        session.commit()
+
+        with place(session):
+            read(session)
 
     assert not session.in_transaction()
 
