@@ -174,6 +174,7 @@ def test_each_task_of_a_group_is_stored_with_its_own_queue_and_time(app, engine)
 
 
 def test_a_producer_or_connection_for_another_broker_is_refused_anywhere_in_a_call(app, engine):
+    app.conf.broker_read_url = "amqp://127.0.0.1:1/other"  # The relay does not send tasks there.
     double = app.tasks["double"]
     with app.connection_for_write("amqp://127.0.0.1:1/other") as connection, Session(engine) as session:
         with pytest.raises(errors.InvalidEventError, match="another broker"):
@@ -277,8 +278,17 @@ def test_a_call_commits_or_rolls_back_with_a_scoped_session(app, engine, pillarb
             delay(session, app.tasks["double"], number)
             end_transaction()
 
+        session.execute(log_work("order"))
+        with session.begin_nested():
+            delay(session, app.tasks["double"], 3)
+        with session.begin_nested() as savepoint:
+            with session.begin_nested():
+                delay(session, app.tasks["double"], 4)
+            savepoint.rollback()
+        session.commit()
+
     stored = [event.payload[0] for event in pillarbox_outbox.committed()]
-    assert (logged_work(engine), stored) == ((["2"], []) if is_eager else ([], [[2]]))
+    assert (logged_work(engine), stored) == ((["2", "3", "order"], []) if is_eager else (["order"], [[2], [3]]))
 
 
 def test_a_task_that_is_called_directly_runs_each_time(app, engine):

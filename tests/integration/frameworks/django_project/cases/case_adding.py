@@ -108,7 +108,8 @@ class CommonCases:
                 with suppress(KeyError), atomic():
                     outbox.add(order_placed(2))
                     raise KeyError
-                outbox.add(order_placed(3))
+                with atomic(), atomic():
+                    outbox.add(order_placed(3))
                 with refused("PB-025.*MAX_EVENTS"):
                     outbox.add(order_placed(4))
             place_order(5)
@@ -173,15 +174,18 @@ class InTransactionTestCase(CommonCases, TransactionTestCase):
             lose_a_deadlock()
             for step in (register_a_callback, roll_back_a_savepoint):
                 step()
-                with refused("PB-029.*deadlock"):
+                for block in (nullcontext, atomic):
+                    with block(), refused("PB-029.*deadlock"):
+                        outbox.add(order_placed())
+        for block in (nullcontext, atomic):
+            with atomic():
+                register_a_callback()
+                with block():
                     outbox.add(order_placed())
-        with atomic():
-            register_a_callback()
-            outbox.add(order_placed())
-            register_a_callback()
-            lose_a_deadlock()
-            with pytest.raises(TransactionManagementError):
-                Order.objects.create(total=1)
+                register_a_callback()
+                lose_a_deadlock()
+                with pytest.raises(TransactionManagementError):
+                    Order.objects.create(total=1)
         assert (Order.objects.count(), count_events()) == (0, 0)
 
         place_order(1)
@@ -195,6 +199,17 @@ class InTransactionTestCase(CommonCases, TransactionTestCase):
                 cursor.executemany(signal, [["deadlock"]])
             with refused("PB-029.*deadlock"):
                 outbox.add(order_placed())
+
+    @skipUnless(connection.vendor == "mysql", "only MySQL continues in a new transaction after a deadlock")
+    def test_after_a_deadlock_in_an_inner_block_no_write_follows_the_event_of_an_outer_block(self):
+        for savepoint in (True, False):
+            with atomic():
+                outbox.add(order_placed())
+                with suppress(OperationalError), atomic(savepoint=savepoint):
+                    lose_a_deadlock()
+                with pytest.raises(TransactionManagementError):
+                    Order.objects.create(total=1)
+        assert (Order.objects.count(), count_events()) == (0, 0)
 
     @skipUnless(connection.vendor == "mysql", "only MySQL continues after any failed statement")
     def test_another_error_of_raw_sql_leaves_the_atomic_block_usable(self):
@@ -395,9 +410,43 @@ class OnTwoDatabases(TestCase):
 
     @with_settings(DATABASES=["default", "other"])
     def test_a_failed_add_breaks_the_block_of_its_own_database(self):
-        with atomic("other"), failing_statements("pillarbox_ready", "other"), pytest.raises(TimeoutError):
-            outbox.add(order_placed(), using="other")
+        with atomic("other"):
+            with failing_statements("pillarbox_ready", "other"), pytest.raises(TimeoutError):
+                outbox.add(order_placed(), using="other")
+            with refused("PB-029"):
+                outbox.add(order_placed(), using="other")
         assert self.counts() == [0, 0]
+
+    @with_settings(DATABASES=["default", "other"])
+    def test_each_database_has_its_own_number_of_partitions(self):
+        column("UPDATE pillarbox_meta SET partitions = 1", "other")
+        outbox.get_table_info.cache_clear()
+        self.addCleanup(outbox.get_table_info.cache_clear)
+
+        for alias in ("default", "other"):
+            with atomic(alias):
+                outbox.add_all([order_placed(key=key) for key in "abcdef"], using=alias)
+
+        query = "SELECT MAX(partition_no) FROM pillarbox_ready"
+        assert column(query) > column(query, "other") == [0]
+
+    @with_settings(DATABASES=["default", "other"], MAX_EVENTS=1)
+    def test_each_database_counts_its_own_events(self):
+        with atomic(), atomic("other"):
+            for alias in ("other", "default"):
+                outbox.add(order_placed(), using=alias)
+                with refused("PB-025"):
+                    outbox.add(order_placed(), using=alias)
+
+    @with_settings(DATABASES=["default", "other"])
+    def test_cancel_belongs_to_the_block_of_its_own_database(self):
+        with atomic("other"):
+            queued = outbox.add(order_placed(), using="other", available_at=datetime.now(UTC) + timedelta(days=1))
+            assert outbox.cancel(queued.id, using="other")
+
+            with failing_statements("pillarbox_parked", "other"), pytest.raises(TimeoutError):
+                outbox.cancel(queued.id, using="other")
+            assert transaction.get_rollback("other")
 
     @with_settings(DATABASES=["other"])
     @override_settings(DATABASE_ROUTERS=[OtherDatabaseRouter("pillarbox")])

@@ -78,6 +78,13 @@ def reserve_elsewhere(order_id):
         raise KeyError
 
 
+@app.task
+@once("stock", using="other")
+def swallow_database_error_elsewhere():
+    with suppress(DatabaseError):
+        Reservation.objects.using("other").create()
+
+
 class OnAnotherDatabase(TestCase):
     databases = "__all__"
 
@@ -101,6 +108,10 @@ class OnAnotherDatabase(TestCase):
 
         assert column("SELECT order_id FROM shop_reservation", "other") == [2]
         assert column("SELECT COUNT(*) FROM pillarbox_inbox_event", "other") == [1]
+
+    def test_a_task_that_breaks_its_transaction_does_not_succeed(self):
+        with pytest.raises(PillarboxError, match="PB-043"):
+            swallow_database_error_elsewhere.apply(task_id="t-1", throw=True)
 
 
 class PartialCommits(TransactionTestCase):

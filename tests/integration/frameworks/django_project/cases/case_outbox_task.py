@@ -113,11 +113,16 @@ class Storing(Capturing, TestCase):
             with self.subTest(name), captured_events() as events:
                 with suppress(KeyError), atomic():
                     call()
+                    with atomic():
+                        call()
                     raise KeyError
                 assert len(events.committed()) == 0
 
                 with atomic():
                     call()
+                    with suppress(KeyError), atomic():
+                        call()
+                        raise KeyError
                 assert (len(events.committed()), take_sent()) == (tasks, [])
 
     def test_each_kind_of_call_is_stored_outside_atomic_too(self):
@@ -356,6 +361,7 @@ class SendingDirectly(Capturing, TestCase):
         assert take_sent() == ["mine"]
 
     def test_a_producer_is_ignored_only_in_a_transaction_and_for_the_applications_broker(self):
+        self.enterContext(patch.dict(app.conf.changes, broker_read_url="memory://elsewhere"))
         with app.producer_or_acquire() as producer, Connection("memory://elsewhere") as elsewhere:
             add.apply_async((1,), producer=producer)
             with atomic():
@@ -495,7 +501,14 @@ class Commits(Capturing, TransactionTestCase):
         committed = add.delay(1)
         app.backend.mark_as_done(committed.id, 1)
         with atomic():
-            uncommitted = app.AsyncResult(delay(add, 2))
+            add.delay(2)
+            with atomic():
+                uncommitted = app.AsyncResult(delay(add, 3))
+            with suppress(KeyError), atomic():
+                add.apply_async((4,), task_id=committed.id)
+                raise KeyError
+            add.delay(5)
+
             assert committed.get() == 1
             with pytest.raises(PillarboxError, match="PB-030"):
                 ResultSet([committed, uncommitted]).join_native(timeout=0.01)
@@ -559,9 +572,37 @@ class Commits(Capturing, TransactionTestCase):
                 add.delay_on_commit(2)
                 raise KeyError
             add.delay(3)
-        add.delay(4)
+            with suppress(KeyError), atomic():  # This block cannot store the call, so the call waits for its commit.
+                add.delay_on_commit(4)
+                raise KeyError
+        add.delay(5)
 
         assert [column("SELECT COUNT(*) FROM pillarbox_event", alias) for alias in ("default", "other")] == [[1], [1]]
+
+    @with_settings(DATABASES=["other", "default"])
+    def test_outside_atomic_a_call_depends_only_on_the_first_database_with_an_outbox(self):
+        self.addCleanup(clear_tables, "other")
+        add.delay(1)
+
+        set_autocommit(False, "other")
+        self.addCleanup(set_autocommit, True, "other")
+        self.addCleanup(rollback, "other")
+        add.delay(2)
+
+        assert [column("SELECT COUNT(*) FROM pillarbox_event", alias) for alias in ("default", "other")] == [[0], [1]]
+        assert take_sent() == ["add"]
+
+    @with_settings(DATABASES=["default", "other"])
+    def test_a_call_in_a_worker_joins_a_transaction_on_another_database(self):
+        def work(_task):
+            with suppress(KeyError), atomic("other"):
+                result = add.delay(1)
+                with pytest.raises(PillarboxError, match=r"PB-030.*'other'"), allow_join_result():
+                    result.get(timeout=0.01)
+                raise KeyError
+
+        run_in_worker(work)
+        assert (self.stored(), take_sent()) == ([], [])
 
     def test_a_migration_sends_directly_because_it_can_run_before_the_tables_exist(self):
         migration = migrations.Migration("9999_backfill", "shop")
