@@ -15,7 +15,7 @@ from pillarbox import install
 from pillarbox.brokers.database import group
 from pillarbox.brokers.database.connection import BrokerDatabase
 from pillarbox.brokers.database.group import Assignment, GroupMember
-from pillarbox.brokers.database.topics import PARTITIONS, NewRecord, append
+from pillarbox.brokers.database.topics import PARTITIONS, NewRecord, append, lock_partitions
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.partitions import hash_of
 from tests.support.deadlines import FOREVER
@@ -116,9 +116,10 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> FakeClock:
 
 @pytest.fixture
 def database(sqlite_url: str) -> Iterator[Database]:
-    """A broker whose topic `orders` has five messages for each of the `KEYS`."""
+    """A broker whose topic `orders` has five messages for each of the `KEYS`, and IDs unlike its partition numbers."""
     install(sqlite_url, ["outbox"])
     with closing(Database(f"database+{sqlite_url}")) as database:
+        database.write(lambda connection: lock_partitions(connection, "earlier", [0]))
         database.send("orders", KEYS * 5)
         database.join("audit").leave()
         database.execute("UPDATE pillarbox_broker_offset SET owner = ''")
@@ -137,6 +138,7 @@ def test_each_partition_is_committed_up_to_its_first_unacknowledged_message(data
     first, second = used_partitions(member)
     first.next_offset, first.in_flight = 10, {7, 8, 9}  # This set does not iterate in ascending order.
     second.next_offset, second.in_flight = 4, {2}
+    second.end_offset = 5  # The last message has not been read yet.
 
     def commit() -> list[int]:
         member.commit()
@@ -272,7 +274,9 @@ def test_a_member_continues_at_the_offsets_of_its_own_consumer(database: Databas
     previous.commit()
     previous.leave()
 
-    for consumer, expected in (("stock", [2, 3]), ("mail", [0, 0])):
+    database.execute("UPDATE pillarbox_broker_partition SET first_offset = 1 WHERE next_offset > 0")
+
+    for consumer, expected in (("stock", [2, 3]), ("mail", [1, 1])):
         parts = used_partitions(database.join(consumer))
         assert [part.next_offset for part in parts] == [part.committed for part in parts] == expected
 
@@ -290,7 +294,7 @@ def test_a_new_consumer_skips_only_the_topics_that_it_starts_at_the_end(database
     assert len(member.assignments) == 2 * PARTITIONS
 
     awaiting = database.query("SELECT DISTINCT topic FROM pillarbox_broker_partition WHERE awaits_consumer")
-    assert awaiting == [("unread",)]
+    assert sorted(awaiting) == [("earlier",), ("unread",)]
 
 
 def test_a_missing_offset_is_added_without_changing_the_others(database: Database) -> None:

@@ -43,13 +43,14 @@ def deliver(tracker: PartitionTracker, partition_id: TopicAndPartition, *offsets
 
 def test_each_partition_stops_at_its_own_first_unacknowledged_message(tracker: PartitionTracker) -> None:
     first = deliver(tracker, FIRST, 0, 1, 2)
-    second = deliver(tracker, SECOND, 5, 8, 9, 12)  # Compaction and transactions leave gaps.
+    second = deliver(tracker, SECOND, 5, 7, 9, 12)  # Compaction leaves gaps. A set would put 12 before 7.
     refunds = deliver(tracker, REFUNDS, 0, 1)
 
-    assert tracker.finish([first[2], second[0], *refunds, second[2], first[1]]) == {FIRST: 0, SECOND: 8, REFUNDS: 2}
+    assert tracker.finish([first[2], second[0], *refunds, second[2], first[1]]) == {FIRST: 0, SECOND: 7, REFUNDS: 2}
     assert tracker.finish([first[0], second[1]]) == {FIRST: 3, SECOND: 12}
     assert [tracker.owns(position) for position in second] == [False, False, False, True]
     assert second[-1].partition.first_offset == 5
+    assert tracker.finish([second[3]]) == {SECOND: 13}
 
 
 def test_revoked_partitions_deliver_and_commit_nothing(tracker: PartitionTracker) -> None:
@@ -100,7 +101,7 @@ def test_an_offset_that_is_used_again_restarts_its_partition_but_keeps_the_old_t
     tracker: PartitionTracker,
 ) -> None:
     """The topic's earlier records were not read, so the new ID must still make the consumer rewind."""
-    old, new = deliver(tracker, FIRST, 7, 7)
+    _, old, new = deliver(tracker, FIRST, 5, 7, 7)
 
     assert tracker.finish([old]) == {}
     assert tracker.owns(new)

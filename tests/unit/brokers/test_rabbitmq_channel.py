@@ -222,7 +222,7 @@ def test_a_return_is_kept_while_other_messages_are_acknowledged(session: Session
     assert kinds(batch) == [Confirmed, Rejected, Rejected]
 
 
-@pytest.mark.parametrize("second_key", ["orders", "audit"])
+@pytest.mark.parametrize("second_key", ["orders", "audit", ""])
 def test_each_copy_of_an_event_gets_its_own_return(session: Session, second_key: str) -> None:
     first = message(ORDERS, event_id="a1", key=None)
     batch, channel = session.publish(first, first._replace(routing_key=second_key))

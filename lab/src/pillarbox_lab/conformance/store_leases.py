@@ -162,6 +162,17 @@ class LeaseConformance:
         (partition,) = harness.relay("last").acquire([0])
         assert (partition.recovery_max_id, partition.crashes) == (row_ids[-1], 2)
 
+    def test_crash_during_a_recovery_does_not_shorten_it(self, harness: StoreHarness) -> None:
+        first_id, _, last_id = harness.add(3)
+        owner = harness.relay("a")
+        owner.acquire([0])
+        progress = Progress(owner.lease(0), 0, in_flight_max_id=first_id, recovery_max_id=last_id, crashes=1)
+        owner.store.settle(Settlement([progress]))
+
+        harness.under_test.advance_time(LONGER_THAN_A_LEASE)
+        (partition,) = harness.relay("b").acquire([0])
+        assert (partition.recovery_max_id, partition.crashes) == (last_id, 2)
+
     def test_crash_with_nothing_in_flight_is_not_counted(self, harness: StoreHarness) -> None:
         harness.add(3)
         first = harness.relay("a")

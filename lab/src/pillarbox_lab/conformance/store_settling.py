@@ -44,6 +44,7 @@ class SettlingConformance:
         assert harness.states() == ["SENT"] * 40
         tokens = {delivery.key.id: relay.lease(delivery.key.partition_no).token for delivery in deliveries}
         assert set(tokens.values()) == {1, 2}  # Partitions 0 to 2 were acquired twice, so their token is 2.
+        assert relay.settle(sent=deliveries) == SettleResult(40, 0)  # A repeated settlement recognizes each token.
         assert harness.under_test.receipts() == {
             (row_id, 0): StoredReceipt("a", tokens[row_id], 1, row_id) for row_id in row_ids
         }
@@ -478,7 +479,8 @@ class SettlingConformance:
     # Isolated attempts: to find the event that causes repeated crashes, a relay publishes one suspect at a time
 
     def test_isolated_attempts_of_a_suspect_are_counted_until_it_is_settled(self, harness: StoreHarness) -> None:
-        harness.under_test.add([event(key="k"), event(key="k")], [Destination("audit")])
+        large = event(key="k", payload=b"x" * 20_000)  # A store may read such a payload with a separate query.
+        harness.under_test.add([large, event(key="k")], [Destination("audit")])
         relay = harness.relay()
         relay.acquire()
         delivery, *_ = relay.read()

@@ -50,6 +50,7 @@ def test_low_watermark_waits_for_an_open_transaction_and_for_one_more_read(
     late = relay.outbox.begin()
     late.add([message(KEY, 0)])
     (row_id,) = relay.add(NEIGHBOR)
+    relay.partition.in_flight_max_id = 100  # This bound includes row IDs that do not exist yet.
     run(relay, rounds=3)
     assert relay.partition.low_watermark == 0
 
@@ -96,6 +97,21 @@ def test_watermark_that_was_proposed_under_an_earlier_lease_is_not_used(
     run_busy(relay)
 
     assert {owned.number: owned.low_watermark for owned in relay.partitions if owned.low_watermark} == {1: 3}
+
+
+def test_new_owner_after_a_crash_does_not_skip_an_open_transaction(relay: RelayParts) -> None:
+    late = relay.outbox.begin()
+    late.add([message(KEY, 0)])
+    (row_id,) = relay.add(NEIGHBOR)
+    relay.partition.crashes, relay.partition.recovery_max_id = 1, row_id
+    relay.restart()
+    assert relay.partition.recovery_max_id == row_id
+    run_busy(relay)
+
+    late.commit()
+    run_busy(relay)
+
+    assert relay.list_states() == ["SENT", "SENT"]
 
 
 @pytest.mark.expects_event_below_watermark

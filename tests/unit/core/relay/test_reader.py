@@ -116,6 +116,16 @@ def test_low_watermark_passes_neither_an_unread_destination_nor_an_open_transact
     assert relay.outbox.tables.partitions[0].low_watermark == watermark
 
 
+def test_low_watermark_of_a_partly_read_partition_ignores_the_higher_ids_of_another(relay: RelayParts) -> None:
+    first, second, *_ = relay.partitions
+    first.next_watermark = second.next_watermark = 50
+    relay.add(*[key_in_partition(1)] * 4, KEY)
+
+    relay.publish(relay.read(limit=3))
+
+    assert (first.low_watermark, second.low_watermark) == (50, 1)
+
+
 # Partitions and holds
 
 
