@@ -76,6 +76,7 @@ FOLLOW_UPS = {
 def test_after_a_crash_the_duplicate_provides_the_first_result(app, engine, follow_up):
     double = app.tasks["double"]
     request = {} if follow_up == "caller" else {"ignore_result": True, **FOLLOW_UPS[follow_up](double)}
+    double.ignore_result = True  # This is only the default for a call. The caller can still ask for the result.
 
     run_until_the_commit(double, 0, **request)
 

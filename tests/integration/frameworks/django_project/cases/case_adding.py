@@ -298,6 +298,36 @@ class InTransactionTestCase(CommonCases, TransactionTestCase):
         assert counts == [[0], [0], [1], [16]]
 
 
+@skipUnless(connection.vendor == "mysql", "only MySQL needs these guards")
+@with_settings(DATABASES=["default", "other"])
+class OnASecondMysqlConnection(TransactionTestCase):
+    available_apps = ("shop", "pillarbox.frameworks.django")
+    databases = frozenset({"default", "other"})
+
+    def setUp(self):
+        self.addCleanup(connections.__setitem__, "other", connections["other"])
+        connections["other"] = self.enterContext(closing(connection.copy("other")))
+
+    def test_ddl_is_refused_after_an_add(self):
+        with refused("PB-023"), atomic("other"):
+            outbox.add(order_placed(), using="other")
+            column("DROP TABLE IF EXISTS nothing", "other")
+
+    def test_a_swallowed_deadlock_is_noticed_before_and_after_an_add(self):
+        def swallow_a_deadlock():
+            with pytest.raises(OperationalError):
+                column("SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213", "other")
+
+        with refused("PB-029.*deadlock"), atomic("other"):
+            swallow_a_deadlock()
+            outbox.add(order_placed(), using="other")
+
+        with atomic("other"):
+            outbox.add(order_placed(), using="other")
+            swallow_a_deadlock()
+        assert count_events() == 0
+
+
 class InTestCase(CommonCases, TestCase):
     def test_payload_key_and_time_are_stored_unchanged(self):
         body, moment = bytes(range(256)), datetime(2026, 7, 1, 12, 0, 0, 123000, UTC)

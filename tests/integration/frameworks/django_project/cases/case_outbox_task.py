@@ -131,13 +131,14 @@ class Storing(Capturing, TestCase):
                 call()
                 assert (len(events.committed()), take_sent()) == (tasks, [])
 
-    def test_the_function_delay_stores_each_task_of_a_group_with_its_own_time(self):
+    def test_the_function_delay_stores_each_task_of_a_group_with_its_own_queue_and_time(self):
         with atomic():
-            delay(group(add.s(1), add.s(2).set(countdown=3_600), add.s(3)))
+            delay(group(add.s(1), add.s(2).set(countdown=3_600), add.s(3).set(queue="urgent")))
             add.apply_async((4,), countdown=3_600)
 
         states = column("SELECT state FROM pillarbox_event LEFT JOIN pillarbox_parked USING (id) ORDER BY id")
         assert states == [None, "SCHEDULED", None, "SCHEDULED"]
+        assert [event.to.endswith("/urgent") for event in self.events.committed()] == [False, False, True, False]
 
     def test_an_application_that_a_relay_would_take_for_another_is_refused(self):
         with with_settings(TASKS=[f"{__name__}:app"]), create_app("shop", "amqp://127.0.0.1:1") as namesake, atomic():
@@ -431,6 +432,12 @@ class ExistingTests(TestCase):
                 bill.delay_on_commit(7)
                 run.assert_not_called()
             run.assert_called_once_with(7)
+
+    def test_a_call_is_stored_if_only_the_broker_for_reading_is_in_memory(self):
+        urls = {"broker_url": "memory://", "broker_write_url": offline_app.conf.broker_url}
+        with patch.dict(offline_app.conf.changes, urls), atomic():
+            bill.apply_async((7,), retry=False)
+        assert column("SELECT event_type FROM pillarbox_event") == ["bill"]
 
     def test_a_stored_on_commit_call_still_counts_as_one_callback(self):
         with self.captureOnCommitCallbacks(execute=True) as callbacks, atomic():
