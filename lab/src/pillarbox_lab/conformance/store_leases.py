@@ -207,6 +207,17 @@ class LeaseConformance:
         harness.under_test.edit_partition(1, low_watermark=row_id)
         assert relay.acquire([1])[0].low_watermark == row_id
 
+    def test_low_watermark_is_also_reset_if_the_restored_partition_had_events_in_flight(
+        self, harness: StoreHarness
+    ) -> None:
+        (row_id,) = harness.add()
+        harness.relay("a").acquire([0])
+        harness.under_test.edit_partition(0, low_watermark=row_id + 1_000, in_flight_max_id=row_id + 2_000)
+        harness.under_test.advance_time(LONGER_THAN_A_LEASE)
+
+        (partition,) = harness.relay("b").acquire([0])
+        assert (partition.low_watermark, partition.crashes) == (0, 1)
+
     def test_emptied_partition_table_is_refilled(self, harness: StoreHarness) -> None:
         relay = harness.relay()
         relay.acquire()

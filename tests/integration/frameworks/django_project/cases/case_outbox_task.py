@@ -290,12 +290,13 @@ class InWorker(Capturing, TestCase):
         def work(task):
             add.apply_async((1,), task_id=task.request.id, retries=task.request.retries + 1)
             task.signature_from_request(task_id="copy").delay()
+            task.signature_from_request(task_id="restarted", retries=0).delay()
 
         with atomic():
             add.apply_async((1,), task_id="failed earlier", retries=1)
         run_in_worker(atomic(work), retries=1, replaced_task_nesting=2)
         run_in_worker(atomic(work), retries=2, replaced_task_nesting=1)
-        assert (len(self.stored()), take_sent()) == (5, [])
+        assert (len(self.stored()), take_sent()) == (7, [])
 
     def test_an_eager_task_retries_and_is_replaced_without_the_outbox(self):
         @app.task(name="eager", bind=True, shared=False)
