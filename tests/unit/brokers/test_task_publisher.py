@@ -367,6 +367,24 @@ def test_a_task_that_timed_out_does_not_stop_later_tasks_again(other_queue: str)
     assert list(map(type, outcomes)) == [Unknown, Confirmed, Confirmed]
 
 
+def test_a_task_that_timed_out_does_not_wait_for_the_backlog_of_another_queue(clock: FakeClock) -> None:
+    errors = [TimeoutError()]
+
+    def answer(task: Message) -> Outcome:
+        if errors:
+            raise errors.pop()
+        clock.advance(0.1)
+        return Confirmed()
+
+    batch = [task(0, "urgent"), *(task(number, key="import") for number in range(1, 100))]
+    with closing(TaskPublisher(Shop(answer), timeout=FOREVER)) as publisher:
+        publisher.publish(batch[:1])
+        urgent, *_, last = publisher.publish(batch)
+
+    assert urgent == Confirmed()
+    assert last != Confirmed()
+
+
 def test_a_connection_that_breaks_slowly_is_an_outage(clock: FakeClock) -> None:
     def answer(task: Message) -> Outcome:
         clock.advance(3)

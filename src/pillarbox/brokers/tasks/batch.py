@@ -59,7 +59,7 @@ class TaskBatch(MessageBatch):
         unordered: The indexes that were passed to ``publish``.
         can_group: Returns True if the application's client can send this task in a group.
         unanswered_ids: The IDs of the tasks that were in flight when outages began, starting with the oldest. One of
-            them may stall the connection again, so they are sent singly, and after the other tasks of all queues.
+            them may stall the connection again, so they are sent singly, and after their queue's other tasks.
     """
 
     def __init__(
@@ -87,16 +87,24 @@ class TaskBatch(MessageBatch):
         self._turns = deque(self._queues.values())
         self._postponed: list[_Queue] = []  # The next task of these queues is in `unanswered_ids`.
 
-    def next_group(self) -> list[int]:
-        """Return the indexes of the next tasks to send, which have one destination. Return none if no task is left."""
+    def next_group(self, *, postpone_unanswered: bool) -> list[int]:
+        """Return the indexes of the next tasks to send, which have one destination. Return none if no task is left.
+
+        With ``postpone_unanswered``, a queue whose next task is in ``unanswered_ids`` waits for the other queues.
+        """
+        if not postpone_unanswered:
+            self._turns.extend(self._postponed)
+            self._postponed.clear()
+
         while self._turns:
             queue = self._turns.popleft()
             if not queue.waiting:
                 continue
 
-            if not self._unanswered_rank_of(queue.waiting[0]):
+            if postpone_unanswered and self._unanswered_rank_of(queue.waiting[0]):
+                self._postponed.append(queue)
+            else:
                 return self._take_turn(queue)
-            self._postponed.append(queue)
 
         if not self._postponed:
             return []

@@ -34,6 +34,9 @@ log = get_logger("pillarbox.relay")
 _BATCH_SECONDS: Final = 1.0
 """After this time, the remaining tasks wait for the next batch, so that events get their turn."""
 
+_POSTPONE_SECONDS: Final = _BATCH_SECONDS / 2
+"""For this long, a task that may stall the connection waits for other queues. Their backlog cannot delay it further."""
+
 _CONNECT_SECONDS: Final = 120.0
 """The time for the application's client to try all its addresses. pika, for example, needs 15 s to skip one."""
 
@@ -115,9 +118,13 @@ class TaskPublisher(Publisher):
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
         """Send the tasks, singly or in groups. `TaskBatch` chooses which go next."""
         batch = TaskBatch(messages, unordered, self._application.can_group, self._unanswered_ids)
-        deadline = time.monotonic() + _BATCH_SECONDS
+        batch_started_at = time.monotonic()
 
-        while time.monotonic() < deadline and (group := batch.next_group()):
+        while (elapsed := time.monotonic() - batch_started_at) < _BATCH_SECONDS:
+            group = batch.next_group(postpone_unanswered=elapsed < _POSTPONE_SECONDS)
+            if not group:
+                break
+
             try:
                 connection = self._connect(self._timeout)
             except BrokerError as error:
