@@ -419,6 +419,9 @@ def _before_connection_commit(connection: Connection) -> None:
 
 def _before_twophase_commit(connection: Connection, xid: object, is_prepared: bool) -> None:
     """Like `_before_connection_commit`. A connection can commit a two-phase transaction without preparing it first."""
+    if is_prepared:  # It was checked then, and another database may have committed its part already.
+        return
+
     try:
         _refuse_pending_calls(connection)
     except NotAwaitedError:

@@ -332,6 +332,27 @@ def test_an_unawaited_add_fails_a_two_phase_commit_without_prepare(async_engine:
     assert count_orders(reader, name) == 0
 
 
+@on_drivers("mysql-asyncmy", fixture="async_engine")
+@pytest.mark.filterwarnings("ignore:.*(PB-032|never awaited)")
+def test_an_unawaited_add_does_not_roll_back_a_prepared_transaction(async_engine: AsyncEngine, reader: Engine) -> None:
+    name = unique_order_name()
+
+    async def scenario() -> None:
+        async with async_engine.connect() as connection:
+            transaction = await connection.run_sync(Connection.begin_twophase)
+            await save(connection, name)
+            await connection.run_sync(lambda _: transaction.prepare())
+            add(connection)
+            await connection.run_sync(lambda _: transaction.commit())
+
+            with pytest.raises(NotAwaitedError):
+                async with connection.begin():
+                    await save(connection, name)
+
+    run(async_engine, scenario)
+    assert count_orders(reader, name) == 1
+
+
 def test_a_sync_async_mismatch_names_the_class_to_use(async_engine: AsyncEngine) -> None:
     async def scenario() -> None:
         async with AsyncSession(async_engine) as session:
