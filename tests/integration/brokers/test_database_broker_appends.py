@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -267,6 +268,22 @@ def test_the_loss_of_one_message_is_reported_before_new_messages_hide_it(
             first.publish(mixed_batch("orders"))
 
     assert "has lost at least 1 message" in caplog.text
+
+
+@on("sqlite")
+def test_the_topic_reader_starts_at_the_first_message_that_is_not_older_than_the_time(
+    topics: Topics, publisher: DatabasePublisher
+) -> None:
+    """Pruning keeps the inbox records while this search shows that a topic has old messages."""
+    publisher.publish([message(Topic("orders"), key="a") for _ in range(4)])
+    times = [datetime(2020, 1, day, tzinfo=UTC) for day in range(1, 10)]
+    sql = "UPDATE pillarbox_broker_message SET published_at = ? WHERE message_offset = ?"
+    for offset, published_at in enumerate(times[1::2]):
+        topics.database.execute(sql, topics.database.dialect.timestamp_parameter(published_at), offset)
+
+    starts = [topics.offsets("orders", since)[hash_of("a") % PARTITIONS].start for since in times]
+
+    assert starts == [0, 0, 1, 1, 2, 2, 3, 3, 4]
 
 
 @on("sqlite")

@@ -79,6 +79,18 @@ def test_a_message_of_an_earlier_assignment_does_not_acknowledge_its_redelivery(
     assert tracker.finish([redelivered, stale]) == {FIRST: 2}
 
 
+@pytest.mark.parametrize(("offset", "first_offset", "committed"), [(0, 0, 1), (2, 2, 3), (3, 0, 0), (4, 0, 0)])
+def test_only_an_offset_that_does_not_increase_restarts_its_partition(
+    tracker: PartitionTracker, offset: int, first_offset: int, committed: int
+) -> None:
+    deliver(tracker, FIRST, 0, 1, 2)
+
+    (position,) = deliver(tracker, FIRST, offset)
+
+    assert position.partition.first_offset == first_offset
+    assert tracker.finish([position]) == {FIRST: committed}
+
+
 def test_a_new_topic_id_restarts_each_partition_of_only_that_topic(tracker: PartitionTracker) -> None:
     old = [*deliver(tracker, FIRST, 7), *deliver(tracker, SECOND, 7), *deliver(tracker, REFUNDS, 7)]
 

@@ -211,6 +211,11 @@ def test_stop_sending_withholds_unsent_messages_and_waits_for_those_in_flight() 
     queue.stop_sending(first)
     assert Counter(type(outcome) for outcome in first.outcomes) == {type(None): 1, Withheld: 3}
     assert {type(outcome) for outcome in second.outcomes} == {Withheld}
+
+    third = QueuedBatch(messages(TOPIC, 1, keys=1))
+    queue.begin(third)  # The key is withheld, and also has a message in flight.
+    assert isinstance(third.outcomes[0], Withheld)
+
     queue.confirm(head, Confirmed(None, 1))
     assert first.done.is_set()
     assert second.done.is_set()

@@ -517,6 +517,19 @@ def test_release_stores_the_earlier_events_of_the_claim_with_each_outcome_of_its
     assert not any(hold.claim for hold in process.holds())
 
 
+def test_one_round_stores_a_release_together_with_new_events(create_process: CreateProcess) -> None:
+    process = create_process()
+    claim_parked(process, "a1")
+    process.receive("b1", "b2")
+    process.end("a1", Park(RETRY))
+    process.end("b1", Park(RETRY))
+
+    process.work()
+
+    assert process.acknowledged() == ["b1", "b2"]
+    assert process.parked() == ["a1 RETRY 1", "b1 RETRY 1", "b2 HELD 0"]
+
+
 @each_error
 @each_point
 def test_key_continues_only_after_a_confirmed_release(
