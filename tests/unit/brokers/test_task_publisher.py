@@ -367,16 +367,19 @@ def test_a_task_that_timed_out_does_not_stop_later_tasks_again(other_queue: str)
     assert list(map(type, outcomes)) == [Unknown, Confirmed, Confirmed]
 
 
-def test_a_task_that_timed_out_does_not_wait_for_the_backlog_of_another_queue(clock: FakeClock) -> None:
+@pytest.mark.parametrize(("key", "seconds_per_task"), [("import", 0.1), (None, 0.01)], ids=["singly", "in_groups"])
+def test_a_task_that_timed_out_does_not_wait_for_the_backlog_of_another_queue(
+    clock: FakeClock, key: str | None, seconds_per_task: float
+) -> None:
     errors = [TimeoutError()]
 
     def answer(task: Message) -> Outcome:
         if errors:
             raise errors.pop()
-        clock.advance(0.1)
+        clock.advance(seconds_per_task)
         return Confirmed()
 
-    batch = [task(0, "urgent"), *(task(number, key="import") for number in range(1, 100))]
+    batch = [task(0, "urgent"), *(task(number, key=key) for number in range(1, 200))]
     with closing(TaskPublisher(Shop(answer), timeout=FOREVER)) as publisher:
         publisher.publish(batch[:1])
         urgent, *_, last = publisher.publish(batch)

@@ -91,12 +91,9 @@ class TaskBatch(MessageBatch):
         """Return the indexes of the next tasks to send, which have one destination. Return none if no task is left.
 
         With ``postpone_unanswered``, a queue whose next task is in ``unanswered_ids`` waits for the other queues.
+        Without it, the queues that were postponed go first.
         """
-        if not postpone_unanswered:
-            self._turns.extend(self._postponed)
-            self._postponed.clear()
-
-        while self._turns:
+        while self._turns and (postpone_unanswered or not self._postponed):
             queue = self._turns.popleft()
             if not queue.waiting:
                 continue
@@ -112,6 +109,10 @@ class TaskBatch(MessageBatch):
         queue = min(self._postponed, key=lambda queue: self._unanswered_rank_of(queue.waiting[0]))
         self._postponed.remove(queue)
         return self._take_turn(queue)
+
+    def has_postponed(self) -> bool:
+        """Return True if a queue has given up its turn, and has had none since."""
+        return bool(self._postponed)
 
     def record_answers(self, group: list[int], outcomes: Sequence[Outcome]) -> None:
         """Record the broker's answer for each task of a group."""

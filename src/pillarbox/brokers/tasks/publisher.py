@@ -32,7 +32,10 @@ from pillarbox.support.text.logs import LogRateLimiter, get_logger
 log = get_logger("pillarbox.relay")
 
 _BATCH_SECONDS: Final = 1.0
-"""After this time, the remaining tasks wait for the next batch, so that events get their turn."""
+"""After this time, the remaining tasks wait for the next batch, so that events get their turn.
+
+A queue that was postponed still sends one task.
+"""
 
 _POSTPONE_SECONDS: Final = _BATCH_SECONDS / 2
 """For this long, a task that may stall the connection waits for other queues. Their backlog cannot delay it further."""
@@ -120,7 +123,7 @@ class TaskPublisher(Publisher):
         batch = TaskBatch(messages, unordered, self._application.can_group, self._unanswered_ids)
         batch_started_at = time.monotonic()
 
-        while (elapsed := time.monotonic() - batch_started_at) < _BATCH_SECONDS:
+        while (elapsed := time.monotonic() - batch_started_at) < _BATCH_SECONDS or batch.has_postponed():
             group = batch.next_group(postpone_unanswered=elapsed < _POSTPONE_SECONDS)
             if not group:
                 break
