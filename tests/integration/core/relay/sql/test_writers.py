@@ -58,12 +58,18 @@ def test_each_of_several_idle_writers_is_listed(outbox: SqlOutbox) -> None:
 @pytest.mark.matrix("each_case_and_database")
 def test_writer_stays_listed_until_its_transaction_ends_even_when_prepared(outbox: SqlOutbox) -> None:
     relay = outbox.relay()
-    engine = create_engine(outbox.url, isolation_level="AUTOCOMMIT")
+    engine = create_engine(outbox.url, isolation_level="AUTOCOMMIT", poolclass=NullPool)
     postgres = outbox.dialect == "postgresql"
+    name = unique("late")  # All databases of a server share the names of prepared transactions.
     begin, end, prepare, commit = (
-        (["BEGIN", "SET LOCAL pillarbox.notify = off"], [], "PREPARE TRANSACTION 'late'", "COMMIT PREPARED 'late'")
+        (
+            ["BEGIN", "SET LOCAL pillarbox.notify = off"],
+            [],
+            f"PREPARE TRANSACTION '{name}'",
+            f"COMMIT PREPARED '{name}'",
+        )
         if postgres
-        else (["XA START 'late'"], ["XA END 'late'"], "XA PREPARE 'late'", "XA COMMIT 'late'")
+        else ([f"XA START '{name}'"], [f"XA END '{name}'"], f"XA PREPARE '{name}'", f"XA COMMIT '{name}'")
     )
     with engine.connect() as writer:
         others = relay.store.open_transactions() or frozenset()
@@ -77,12 +83,14 @@ def test_writer_stays_listed_until_its_transaction_ends_even_when_prepared(outbo
         try:
             writer.exec_driver_sql(prepare)
         except DBAPIError as error:
-            engine.dispose()
             pytest.skip(f"this server prepares no transactions: {error.orig}")
-        wait_until(lambda: (relay.store.open_transactions() or frozenset()) & writer_ids)
-        assert relay.read() == []
-        writer.exec_driver_sql(commit)
-    engine.dispose()
+
+        try:
+            wait_until(lambda: (relay.store.open_transactions() or frozenset()) & writer_ids)
+            assert relay.read() == []
+        finally:
+            # A prepared transaction keeps its locks after its connection closes, which would block the fixtures.
+            writer.exec_driver_sql(commit)
 
     def has_writer_ended() -> bool:
         transactions = relay.store.open_transactions()
