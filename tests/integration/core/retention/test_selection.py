@@ -36,7 +36,11 @@ def find_prunable(outbox: SqlOutbox, ids: list[int], *, lock: bool = True) -> li
         receipts = selection.scan_receipts(connection, 0, scope, 100)
         sent = selection.find_prunable_sent(connection, receipts, scope, lock=lock)
         dead = selection.find_prunable_dead(connection, ids, scope, lock=lock)
-    return sorted(row.id for row in (*sent.events, *dead.events))
+
+    dead_ids = {*(row.id for row in dead.events), *dead.dangling}
+    assert {key.id for key in dead.parked} == dead_ids
+    assert {*dead.receipts, *dead.holds.values()} <= dead_ids, "an event that is kept also keeps its receipts and holds"
+    return sorted([*(row.id for row in sent.events), *sent.dangling, *dead_ids])
 
 
 @pytest.mark.parametrize(
@@ -137,12 +141,14 @@ def test_dead_letter_is_kept_if_the_backlog_is_too_long_to_search_for_its_key(
     ],
 )
 def test_event_is_kept_while_an_operator_has_locked_one_of_its_rows(outbox: SqlOutbox, state: str, table: str) -> None:
-    """The operator may be requeuing or replaying the event."""
-    ids = insert(outbox, EventSpec([state], [60]))
+    """The operator may be requeuing or replaying the first event. The second event is not locked."""
+    ids = insert(outbox, *(EventSpec([state, "SENT"], [60, 60]) for _ in range(2)))
     hold_parked_keys(outbox)
+    id_column = "head_id" if table == "pillarbox_hold" else "id"
+
     with outbox.engine.begin() as operator:
-        operator.exec_driver_sql(f"SELECT 1 FROM {table} FOR UPDATE")
-        assert find_prunable(outbox, ids) == []
+        operator.exec_driver_sql(f"SELECT 1 FROM {table} WHERE {id_column} = {ids[0]} FOR UPDATE")
+        assert find_prunable(outbox, ids) == ids[1:]
         assert find_prunable(outbox, ids, lock=False) == ids  # A dry run takes no locks.
     assert find_prunable(outbox, ids) == ids
 
@@ -162,21 +168,26 @@ def test_event_is_kept_while_an_operator_has_locked_one_of_its_dead_letters(outb
 @pytest.mark.parametrize("shared_outbox", ["postgres", "mysql"], indirect=True)
 @pytest.mark.parametrize("state", ["SENT", "DEAD"])
 def test_event_that_is_queued_again_just_before_it_is_locked_is_kept(outbox: SqlOutbox, state: str) -> None:
-    (row_id,) = insert(outbox, EventSpec([state], [60]))
-    queue = f"INSERT INTO pillarbox_ready (partition_no, id, destination_no, key_hash) VALUES (1, {row_id}, 0, 1)"
+    ids = insert(outbox, *(EventSpec([state, "SENT"], [60, 60]) for _ in range(2)))
+    hold_parked_keys(outbox)
+    queue = f"INSERT INTO pillarbox_ready (partition_no, id, destination_no, key_hash) VALUES (1, {ids[0]}, 0, 1)"
 
     with before_statement(outbox.engine, "more_destinations", partial(outbox.run, queue)):
-        assert find_prunable(outbox, [row_id]) == []
+        assert find_prunable(outbox, ids) == ids[1:]
 
 
 def test_dead_letter_that_is_replayed_just_before_it_is_locked_is_kept(
     outbox: SqlOutbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ids, lock_parked = insert(outbox, EventSpec(["DEAD"], [60])), selection.lock_parked
+    ids = insert(outbox, *(EventSpec(["DEAD", "SENT"], [60, 60]) for _ in range(2)))
+    hold_parked_keys(outbox)
+    lock_parked = selection.lock_parked
 
     def replay_and_lock(connection: Connection, *arguments: Any) -> Any:
-        connection.exec_driver_sql("UPDATE pillarbox_parked SET state = 'RETRY', due_at = error_at")
+        connection.exec_driver_sql(
+            f"UPDATE pillarbox_parked SET state = 'RETRY', due_at = error_at WHERE id = {ids[0]}"
+        )
         return lock_parked(connection, *arguments)
 
     monkeypatch.setattr(selection, "lock_parked", replay_and_lock)
-    assert find_prunable(outbox, ids) == []
+    assert find_prunable(outbox, ids) == ids[1:]

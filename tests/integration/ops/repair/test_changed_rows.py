@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from functools import partial
+from typing import Literal
 
 import pytest
 
@@ -56,6 +57,30 @@ def test_failure_that_has_changed_since_it_was_listed_is_left_alone(
     assert change(outbox, action, listed) == 2
     changed = "RETRY" if action == "replay" else "DISCARDED"
     assert outbox.ordered_states() == ["SENT", "RETRY", "DISCARDED", changed, "RETRY", changed]
+
+
+@pytest.mark.parametrize(("action", "state"), [("replay", "RETRY"), ("discard", "RETRY"), ("release", "DEAD")])
+def test_row_that_fails_again_just_before_its_page_is_locked_keeps_its_hold_and_is_not_audited(
+    outbox: SqlOutbox, action: str, state: Literal["RETRY", "DEAD"]
+) -> None:
+    outbox.add([event(key=key) for key in keys_in_partition(1, 2)])
+    relay = outbox.relay()
+    changed, unchanged = deliveries = relay.read()
+    holds = [hold_on(delivery, "dead" if state == "DEAD" else "backoff", 600) for delivery in deliveries]
+    relay.settle(parked=[park(delivery, state, 600) for delivery in deliveries], holds=holds)
+    listed = read_failures(outbox)
+
+    def fail_again() -> None:
+        change(outbox, "replay", listed[:1])
+        relay.settle(parked_again=[park(changed, "DEAD")], holds=[hold_on(changed, "dead")])
+        outbox.run("DELETE FROM pillarbox_repair")
+
+    with before_statement(outbox.engine, "FOR UPDATE", fail_again):
+        assert change(outbox, action, listed) == 1
+
+    assert outbox.ordered_states()[0] == "DEAD"
+    assert [relay.hold_modes()[hold.ordering_key] for hold in holds] == ["dead", "drain"]
+    assert outbox.rows("SELECT id FROM pillarbox_repair") == [(unchanged.key.id,)]
 
 
 def test_replay_makes_a_retry_due_and_keeps_its_attempts(outbox: SqlOutbox) -> None:
@@ -165,6 +190,29 @@ def test_delivery_that_was_published_again_since_it_was_listed_is_not_requeued(o
     relay.settle(sent_parked=deliveries)
 
     assert requeue(outbox, listed) == 0
+
+
+def test_deliveries_that_change_just_before_the_lock_keep_their_hold_and_receipt_and_are_not_audited(
+    outbox: SqlOutbox,
+) -> None:
+    """Another operator requeues two of the three deliveries. One then becomes a dead letter, and one is sent again."""
+    row_ids = outbox.add([event(key=key) for key in keys_in_partition(1, 3)])
+    relay = outbox.relay()
+    dead, sent_again, unchanged = deliveries = relay.read()
+    relay.settle(sent=deliveries)
+    listed = read_delivery_states(outbox, row_ids)
+
+    def requeue_and_settle() -> None:
+        requeue(outbox, listed[:2])
+        relay.settle(sent_parked=[sent_again], parked_again=[park(dead, "DEAD")], holds=[hold_on(dead, "dead")])
+        outbox.run("DELETE FROM pillarbox_repair")
+
+    with before_statement(outbox.engine, "FOR UPDATE", requeue_and_settle):
+        assert requeue(outbox, listed) == 1
+
+    assert outbox.ordered_states() == ["DEAD", "SENT", "RETRY"]
+    assert list(relay.hold_modes().values()) == ["dead"]
+    assert outbox.rows("SELECT id FROM pillarbox_repair") == [(unchanged.key.id,)]
 
 
 def test_requeued_delivery_waits_for_the_hold_on_its_own_destination(outbox: SqlOutbox) -> None:

@@ -14,7 +14,14 @@ from pillarbox.errors import UnsupportedWithDebeziumError
 from pillarbox.events.destination import Destination
 from pillarbox.ops.dashboard import audit
 from pillarbox.ops.status.monitor import Monitor
-from pillarbox_lab.conformance.store_harness import MAX_BYTES, event, hold_on, keys_in_partition, park
+from pillarbox_lab.conformance.store_harness import (
+    LONGER_THAN_A_LEASE,
+    MAX_BYTES,
+    event,
+    hold_on,
+    keys_in_partition,
+    park,
+)
 from services.waiting import wait_until
 from tests.support.ops.repairs import TOMORROW, add, arrived, reject_misspelled, relay, statuses
 from tests.support.outbox.races import before_statement
@@ -88,6 +95,20 @@ def test_a_failure_that_was_in_flight_cannot_undo_the_redirect(outbox: SqlOutbox
     manual.leave()
     relay(outbox, broker := MemoryPublisher()).run(until_empty=True)
     assert arrived(broker) == ["1", "2"]
+
+
+def test_paused_relay_cannot_record_the_old_destination_as_sent_although_its_lease_had_expired(
+    outbox: SqlOutbox,
+) -> None:
+    add(outbox, "1", to="ordres")
+    manual = outbox.relay()
+    in_flight = manual.read()
+    outbox.advance_time(LONGER_THAN_A_LEASE)
+
+    assert FIX.run(Transactions(outbox.engine)) == 1
+
+    assert manual.settle(sent=in_flight).lost
+    assert outbox.ordered_states() == ["PENDING"]
 
 
 def test_only_unsent_deliveries_to_the_old_name_are_redirected(
@@ -174,13 +195,16 @@ def test_each_batch_takes_the_oldest_events_and_only_the_last_releases_the_old_h
 def test_outcomes_that_a_relay_settles_just_before_the_redirect_are_respected(outbox: SqlOutbox) -> None:
     add(outbox, "1", "2", "3", to="ordres")
     manual = outbox.relay()
-    sent, failed, _ = manual.read()
+    sent, failed, pending = manual.read()
     settle = partial(manual.settle, sent=[sent], parked=[park(failed, "DEAD")], holds=[hold_on(failed, "dead")])
 
     with before_statement(outbox.engine, "UPDATE pillarbox_partition", settle):
         assert FIX.run(Transactions(outbox.engine)) == 2
 
     assert outbox.ordered_states() == ["SENT", "HELD", "PENDING"]
+    assert outbox.rows("SELECT destination FROM pillarbox_event ORDER BY id") == [("ordres",), ("orders",), ("orders",)]
+    assert outbox.rows("SELECT id FROM pillarbox_repair ORDER BY id") == [(failed.key.id,), (pending.key.id,)]
+    assert outbox.rows("SELECT affected FROM pillarbox_audit") == [(2,)]
 
 
 @on_servers

@@ -9,7 +9,7 @@ from pillarbox.core.relay.repair import unsent
 from pillarbox.core.relay.store import EVERY_KEY, Delivery
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.events.destination import Destination
-from pillarbox_lab.conformance.store_harness import event, hold_on, keys_in_partition, park
+from pillarbox_lab.conformance.store_harness import LONGER_THAN_A_LEASE, event, hold_on, keys_in_partition, park
 from tests.support.outbox.races import before_statement
 from tests.support.outbox.sql_outbox import SqlOutbox
 
@@ -51,6 +51,20 @@ def test_lease_of_each_affected_partition_ends_whatever_the_state_of_its_event(
 
 
 @each_command
+def test_paused_relay_cannot_undo_the_discard_although_its_lease_had_expired(outbox: SqlOutbox, remove: Remove) -> None:
+    """A relay can still use an expired lease if no other relay has acquired the partition."""
+    outbox.add([event()])
+    relay = outbox.relay()
+    (in_flight,) = relay.read()
+    outbox.advance_time(LONGER_THAN_A_LEASE)
+
+    remove(outbox, [in_flight])
+
+    assert relay.settle(parked=[park(in_flight, "RETRY", 0.0)], holds=[hold_on(in_flight, "backoff", 0.0)]).lost
+    assert (outbox.ordered_states(), relay.hold_modes()) == (["DISCARDED"], {})
+
+
+@each_command
 def test_rows_that_a_relay_moves_just_before_its_lease_ends_are_found(outbox: SqlOutbox, remove: Remove) -> None:
     outbox.add([event(key="k") for _ in range(2)])
     relay = outbox.relay()
@@ -74,6 +88,8 @@ def test_event_that_is_settled_just_before_the_lease_ends_is_not_reported_as_dis
 
     with before_statement(outbox.engine, "UPDATE pillarbox_partition", partial(relay.settle, sent=[sent])):
         assert discard(outbox, [sent, pending]) == [pending.message.event_id]
+
+    assert outbox.rows("SELECT id FROM pillarbox_repair") == [(pending.key.id,)]
 
 
 def test_each_unsent_delivery_is_discarded_and_releases_only_the_hold_that_it_caused(outbox: SqlOutbox) -> None:

@@ -11,7 +11,14 @@ from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import PublisherMismatchError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox_lab.conformance.store_harness import PARTITIONS, StoredReceipt, event, keys_in_partition, park
+from pillarbox_lab.conformance.store_harness import (
+    LONGER_THAN_A_LEASE,
+    PARTITIONS,
+    StoredReceipt,
+    event,
+    keys_in_partition,
+    park,
+)
 from tests.support.outbox.races import before_statement, count_locked
 from tests.support.outbox.sql_outbox import SqlOutbox
 
@@ -60,6 +67,19 @@ def test_switch_ends_the_leases_of_idle_and_busy_partitions_and_resets_their_low
     assert [partition.low_watermark for partition in relay.acquire()] == [0] * PARTITIONS
 
 
+def test_switch_also_ends_leases_that_have_expired(outbox: SqlOutbox) -> None:
+    """A paused relay can still renew an expired lease if no other relay has acquired the partition."""
+    outbox.add([event()])
+    relay = outbox.relay()
+    in_flight = relay.read()
+    outbox.advance_time(LONGER_THAN_A_LEASE)
+
+    switch_to_debezium(outbox)
+
+    assert relay.settle(sent=in_flight).lost
+    assert len(relay.store.renew(60.0, relay.leases)) == PARTITIONS
+
+
 def test_relay_keeps_no_partition_if_the_switch_commits_just_before_it_acquires_them(outbox: SqlOutbox) -> None:
     relay = outbox.relay()
     relay.leave()
@@ -88,6 +108,17 @@ def test_record_confirms_only_the_first_delivery_of_its_own_event(outbox: SqlOut
         (row_ids[3], 0): StoredReceipt("debezium", 0, 7, 1),
     }
     assert outbox.ordered_states() == ["SENT", "PENDING", "PENDING", "SENT", "PENDING"]
+
+
+def test_event_that_another_command_confirms_just_before_the_lock_keeps_its_receipt(outbox: SqlOutbox) -> None:
+    first, second = event(), event()
+    row_ids = outbox.add([first, second])
+    switch_to_debezium(outbox)
+
+    with before_statement(outbox.engine, "FOR UPDATE", partial(confirm, outbox, second)):
+        assert confirm(outbox, first, second) == 1
+
+    assert [outbox.receipts()[row_id, 0].offset for row_id in row_ids] == [0, 0]
 
 
 def test_parked_event_gets_no_receipt(outbox: SqlOutbox) -> None:
