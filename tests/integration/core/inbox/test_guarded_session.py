@@ -6,6 +6,7 @@ These rules do not depend on the database. ``test_deferred_commit.py`` runs the 
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from itertools import count
 from typing import Any
 
 import pytest
@@ -21,7 +22,13 @@ from pillarbox.db.connections.engines import sqlite_engine
 from pillarbox.errors import HandlerEndedTransactionError
 from pillarbox_lab.conformance.consumer_harness import effect, write_effect
 from tests.support.consumer.notes import Note
-from tests.support.databases.savepoints import IN_RELEASED_SAVEPOINTS, Place
+from tests.support.databases.savepoints import (
+    IN_RELEASED_SAVEPOINTS,
+    Place,
+    roll_back_nested_savepoints,
+    run_at_each_depth,
+    with_each_nesting,
+)
 
 Step = Callable[[Session], object]
 
@@ -146,6 +153,27 @@ def test_commit_inside_a_savepoint_fails_the_handler_although_the_savepoint_roll
         handle()
 
 
+@pytest.mark.parametrize("protects_a_savepoint", [False, True])
+def test_commit_is_refused_in_an_outer_savepoint_whose_inner_ones_have_ended(
+    connection: Connection, protects_a_savepoint: bool
+) -> None:
+    if protects_a_savepoint:
+        connection.begin_nested()
+
+    guard = TransactionGuard(connection)
+    with guard.protect("ends all its savepoints"):
+        roll_back_nested_savepoints(connection)
+        connection.commit()
+
+    def handle() -> None:
+        connection.begin_nested()
+        roll_back_nested_savepoints(connection)
+        connection.commit()
+
+    with pytest.raises(HandlerEndedTransactionError, match="inside a savepoint"), guard.protect("leaves one open"):
+        handle()
+
+
 def test_guard_protects_each_later_transaction_of_its_connection(connection: Connection) -> None:
     guard = TransactionGuard(connection)
     with guard.protect("first"):
@@ -191,6 +219,7 @@ UNDONE: dict[str, list[Step]] = {
     "an event after a harmless rollback": [Session.commit, Session.rollback, write_event],
     "an event after a second commit": [Session.commit, Session.commit, write_event],
     "a savepoint": [Session.commit, Session.begin_nested],
+    "a savepoint whose inner ones have ended": [Session.commit, Session.begin_nested, roll_back_nested_savepoints],
     "a savepoint of the connection": [Session.commit, lambda session: session.connection().begin_nested()],
 }
 
@@ -286,6 +315,31 @@ def test_begin_block_that_has_caught_the_error_of_a_flush_does_not_end_normally(
 # Changes that are pending when the handler returns
 
 
+@with_each_nesting
+def test_exactly_the_objects_that_nested_savepoints_keep_are_committed(
+    session: Session, connection: Connection, endings: tuple[str, ...]
+) -> None:
+    numbers = count()
+
+    def add_next_note() -> str:
+        note = str(next(numbers))
+        add(session, note)
+        return note
+
+    with run_handler(session):
+        session.commit()
+        kept_notes = run_at_each_depth(session, endings, add_next_note)
+
+    assert read_notes(connection) == kept_notes
+
+
+def test_begin_is_refused_in_an_outer_savepoint_whose_inner_ones_have_ended(session: Session) -> None:
+    with run_refused_handler(session, "inside a savepoint"):
+        session.begin_nested()
+        roll_back_nested_savepoints(session)
+        session.begin()
+
+
 def test_all_open_savepoints_are_released(session: Session, connection: Connection) -> None:
     with run_handler(session):
         session.commit()
@@ -312,6 +366,7 @@ def test_changes_that_an_overridden_commit_makes_last_are_written(connection: Co
 def write_in_a_savepoint(session: Session) -> None:
     with session.connection().begin_nested():  # A savepoint of the session would run the listener by itself.
         write(session)
+        roll_back_nested_savepoints(session.connection())
 
 
 @pytest.mark.parametrize(

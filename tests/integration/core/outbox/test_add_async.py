@@ -21,6 +21,7 @@ from sqlalchemy.ext.asyncio import (
 
 from pillarbox import AsyncInbox, AsyncOutbox, Inbox, Outbox
 from pillarbox.errors import NotAwaitedError, PillarboxError, SessionClosedError, SessionTypeError
+from tests.support.databases.savepoints import roll_back_nested_savepoints
 from tests.support.outbox.shop import (
     Order,
     count_events,
@@ -243,6 +244,11 @@ async def forget_a_call_before_a_savepoint_that_rolls_back(caller: Any) -> None:
     await savepoint.rollback()
 
 
+async def forget_a_call_before_nested_savepoints_roll_back(caller: Any) -> None:
+    add(caller)
+    await caller.run_sync(roll_back_nested_savepoints)
+
+
 async def forget_a_call_in_a_savepoint_whose_inner_one_rolls_back(caller: Any) -> None:
     async with caller.begin_nested():
         await forget_a_call_before_a_savepoint_that_rolls_back(caller)
@@ -270,6 +276,7 @@ async def forget_a_call_and_await_one_from_before_a_rollback(caller: Any) -> Non
         forget_a_call_beside_a_task,
         forget_a_call_in_a_released_savepoint,
         forget_a_call_before_a_savepoint_that_rolls_back,
+        forget_a_call_before_nested_savepoints_roll_back,
         forget_a_call_in_a_savepoint_whose_inner_one_rolls_back,
         forget_a_call_in_the_second_transaction,
         forget_a_call_and_await_one_from_before_a_rollback,

@@ -23,6 +23,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from pillarbox import AsyncInbox, AsyncOutbox, Inbox, Outbox
 from pillarbox.errors import NotAwaitedError
+from tests.support.databases.savepoints import roll_back_nested_savepoints, run_at_each_depth, with_each_nesting
 from tests.support.outbox.shop import Order, count_events, on_drivers, order_created, unique_order_name
 
 pytestmark = pytest.mark.filterwarnings("ignore::pillarbox.PillarboxWarning", "ignore:.*was never awaited")
@@ -111,6 +112,16 @@ def add_in_a_savepoint_whose_inner_savepoints_roll_back(session: Session) -> str
     return event_id
 
 
+def add_before_a_savepoint_that_rolls_back_with_an_open_inner_one(session: Session) -> str:
+    event_id = add(session)
+    outer = session.begin_nested()
+    add(session)
+    session.begin_nested()
+    add(session)
+    outer.rollback()
+    return event_id
+
+
 def add_a_scheduled_event(session: Session) -> str:
     due = datetime(2100, 1, 1, tzinfo=UTC)
     return str(Outbox().add(session, order_created("unused"), to=["orders", "audit"], available_at=due).id)
@@ -126,6 +137,7 @@ LOSING_PROGRAMS = [
     add_in_an_open_savepoint,
     add_before_a_savepoint_that_rolls_back,
     add_in_a_savepoint_whose_inner_savepoints_roll_back,
+    add_before_a_savepoint_that_rolls_back_with_an_open_inner_one,
     add_a_scheduled_event,
 ]
 
@@ -142,6 +154,11 @@ def flush_and_add(session: Session) -> None:
 def flush_and_add_in_a_released_savepoint(session: Session) -> None:
     with session.begin_nested():
         flush_and_add(session)
+
+
+def flush_and_add_before_nested_savepoints_roll_back(session: Session) -> None:
+    flush_and_add(session)
+    roll_back_nested_savepoints(session)
 
 
 def add_after_a_new_object(session: Session) -> None:
@@ -228,6 +245,7 @@ def add_and_fail_to_commit(session: Session) -> None:
 CORRECT_PROGRAMS = [
     flush_and_add,
     flush_and_add_in_a_released_savepoint,
+    flush_and_add_before_nested_savepoints_roll_back,
     add_after_a_new_object,
     add_before_a_new_object,
     add_before_a_modification,
@@ -269,6 +287,19 @@ def test_an_event_that_is_discarded_without_data_is_reported_once(
     assert error.startswith("[PB-032]")
     assert f"1 event(s) or task(s) will never be sent: order.created ({event_id})." in error
     assert "Move the call before the commit()" in error
+
+
+@ON_SQLITE
+@with_each_nesting
+def test_exactly_the_events_that_nested_savepoints_keep_are_reported(
+    engine: Engine, endings: tuple[str, ...], caplog: pytest.LogCaptureFixture
+) -> None:
+    with Session(engine) as session:
+        kept_ids = run_at_each_depth(session, endings, lambda: add(session))
+
+    (error,) = list_errors(caplog)
+    assert f"{len(kept_ids)} event(s)" in error
+    assert all(event_id in error for event_id in kept_ids)
 
 
 @ON_EACH_DIALECT

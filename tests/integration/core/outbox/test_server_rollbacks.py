@@ -24,7 +24,7 @@ from pillarbox.testing import OutboxRecorder
 from services.access import fresh_database
 from services.mysql import mariadb, mysql
 from services.own_mysql import own_mysql
-from tests.support.databases.savepoints import IN_SAVEPOINTS, Place
+from tests.support.databases.savepoints import IN_SAVEPOINTS, Place, roll_back_nested_savepoints
 from tests.support.frameworks.django_example import Project, run_script
 from tests.support.outbox.shop import (
     count_events,
@@ -260,7 +260,7 @@ def test_neither_another_error_nor_a_savepoint_hides_a_rollback_in_any_transacti
 
             fail_with(connection, code, rolls_back=True)
             fail_with(connection, other_code)
-            connection.begin_nested().rollback()
+            roll_back_nested_savepoints(connection)
             insert_order(connection, name)
 
             for _ in range(2):

@@ -34,6 +34,17 @@ def with_settings(**options):
     return override_settings(PILLARBOX=settings.PILLARBOX | options)
 
 
+def large_event(total=1):
+    """Return an event of a little more than 1,000 bytes."""
+    return order_placed(total, headers={"big": "x" * 1_000})
+
+
+def allow_large_events(count, setting):
+    """Let a transaction add ``count`` large events, by limiting either their number or their total size."""
+    value = count if setting == "MAX_EVENTS" else count * 1_000 + 500
+    return with_settings(**{setting: value})
+
+
 def refused(text):
     return pytest.raises(PillarboxError, match=text)
 
@@ -85,6 +96,8 @@ def lose_a_deadlock():
 
 
 class CommonCases:
+    limit_settings = ("MAX_EVENTS", "MAX_TRANSACTION_BYTES")
+
     def test_an_event_carries_the_trace_of_its_request(self):
         with (
             mock.patch.object(trace, "_TRACER_PROVIDER", TracerProvider()),
@@ -102,18 +115,21 @@ class CommonCases:
         assert (Order.objects.count(), count_events(), len(events.committed())) == (0, 0, 0)
 
     def test_events_of_a_rolled_back_savepoint_are_discarded_and_do_not_count_toward_the_limit(self):
-        with with_settings(MAX_EVENTS=2), captured_events() as events:
-            with atomic():
-                outbox.add(order_placed(1))
-                with suppress(KeyError), atomic():
-                    outbox.add(order_placed(2))
-                    raise KeyError
-                with atomic(), atomic():
-                    outbox.add(order_placed(3))
-                with refused("PB-025.*MAX_EVENTS"):
-                    outbox.add(order_placed(4))
-            place_order(5)
-        assert [stored.payload.total for stored in events.committed(OrderPlaced)] == [1, 3, 5]
+        for setting in self.limit_settings:
+            with allow_large_events(2, setting), captured_events() as events:
+                with atomic():
+                    outbox.add(large_event(1))
+                    with suppress(KeyError), atomic():
+                        with atomic():
+                            outbox.add(large_event(2))
+                        raise KeyError
+                    with atomic(), atomic():
+                        outbox.add(large_event(3))
+                    with refused(f"PB-025.*{setting}"):
+                        outbox.add(large_event(4))
+                with atomic():
+                    outbox.add(large_event(5))
+            assert [stored.payload.total for stored in events.committed(OrderPlaced)] == [1, 3, 5]
 
     def test_outside_atomic_nothing_is_written(self):
         with refused(r"PB-020.*outside transaction.atomic"):
@@ -280,9 +296,9 @@ class InTransactionTestCase(CommonCases, TransactionTestCase):
             outbox.add(order_placed())
 
     def test_the_limits_apply_to_each_transaction_as_a_whole(self):
-        event = order_placed(headers={"big": "x" * 300})
-        for limit in ({"MAX_EVENTS": 3}, {"MAX_TRANSACTION_BYTES": 1_100}):
-            with with_settings(**limit), atomic():
+        event = large_event()
+        for setting in self.limit_settings:
+            with allow_large_events(3, setting), atomic():
                 for _ in range(3):
                     outbox.add(event)
                     register_a_callback()
@@ -417,6 +433,7 @@ class OtherDatabaseRouter:
 
 class OnTwoDatabases(TestCase):
     databases = "__all__"
+    limit_settings = CommonCases.limit_settings
 
     def counts(self):
         return [count_events(alias) for alias in ("default", "other")]
@@ -460,13 +477,14 @@ class OnTwoDatabases(TestCase):
         query = "SELECT MAX(partition_no) FROM pillarbox_ready"
         assert column(query) > column(query, "other") == [0]
 
-    @with_settings(DATABASES=["default", "other"], MAX_EVENTS=1)
+    @with_settings(DATABASES=["default", "other"])
     def test_each_database_counts_its_own_events(self):
-        with atomic(), atomic("other"):
-            for alias in ("other", "default"):
-                outbox.add(order_placed(), using=alias)
-                with refused("PB-025"):
-                    outbox.add(order_placed(), using=alias)
+        for setting in self.limit_settings:
+            with allow_large_events(1, setting), atomic(), atomic("other"):
+                for alias in ("other", "default"):
+                    outbox.add(large_event(), using=alias)
+                    with refused("PB-025"):
+                        outbox.add(large_event(), using=alias)
 
     @with_settings(DATABASES=["default", "other"])
     def test_cancel_belongs_to_the_block_of_its_own_database(self):
@@ -506,3 +524,37 @@ class OnTwoDatabases(TestCase):
 
     def test_no_migration_is_missing(self):
         call_command("makemigrations", "pillarbox", check=True, dry_run=True, verbosity=0)
+
+
+class Uncounted:
+    """Repeats a class's tests in the mode that ``OutboxTask`` uses, where calls do not count towards ``MAX_EVENTS``."""
+
+    limit_settings = ("MAX_TRANSACTION_BYTES",)
+
+    def setUp(self):
+        super().setUp()
+        write_events = outbox.write_events
+
+        def write_uncounted(*arguments, **options):
+            return write_events(*arguments, **options | {"is_counted": False})
+
+        self.enterContext(mock.patch.object(outbox, "write_events", write_uncounted))
+
+
+class UncountedInTransactionTestCase(Uncounted, InTransactionTestCase):
+    pass
+
+
+class UncountedOnASecondMysqlConnection(Uncounted, OnASecondMysqlConnection):
+    pass
+
+
+class UncountedInTestCase(Uncounted, InTestCase):
+    def test_the_event_limit_does_not_apply(self):
+        with with_settings(MAX_EVENTS=1), atomic():
+            outbox.add_all([order_placed()] * 2)
+        assert count_events() == 2
+
+
+class UncountedOnTwoDatabases(Uncounted, OnTwoDatabases):
+    pass
