@@ -247,7 +247,7 @@ class InTransactionTestCase(CommonCases, TransactionTestCase):
     def test_transactional_ddl_commits_together_with_an_event(self):
         with atomic(), connection.cursor() as cursor:
             outbox.add(order_placed())
-            cursor.execute("DROP TABLE IF EXISTS nothing")
+            cursor.execute("DROP TABLE IF EXISTS nowhere")
         assert count_events() == 1
 
     @skipUnless(connection.vendor == "mysql", "only MySQL commits DDL implicitly")
