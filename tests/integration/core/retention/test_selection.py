@@ -176,17 +176,19 @@ def test_event_that_is_queued_again_just_before_it_is_locked_is_kept(outbox: Sql
         assert find_prunable(outbox, ids) == ids[1:]
 
 
+@pytest.mark.matrix("each_combination")
+@pytest.mark.parametrize(
+    "change", ["state = 'RETRY', due_at = error_at", "error_at = CURRENT_TIMESTAMP"], ids=["waiting", "failed_again"]
+)
 def test_dead_letter_that_is_replayed_just_before_it_is_locked_is_kept(
-    outbox: SqlOutbox, monkeypatch: pytest.MonkeyPatch
+    outbox: SqlOutbox, monkeypatch: pytest.MonkeyPatch, change: str
 ) -> None:
     ids = insert(outbox, *(EventSpec(["DEAD", "SENT"], [60, 60]) for _ in range(2)))
     hold_parked_keys(outbox)
     lock_parked = selection.lock_parked
 
     def replay_and_lock(connection: Connection, *arguments: Any) -> Any:
-        connection.exec_driver_sql(
-            f"UPDATE pillarbox_parked SET state = 'RETRY', due_at = error_at WHERE id = {ids[0]}"
-        )
+        connection.exec_driver_sql(f"UPDATE pillarbox_parked SET {change} WHERE id = {ids[0]}")
         return lock_parked(connection, *arguments)
 
     monkeypatch.setattr(selection, "lock_parked", replay_and_lock)
