@@ -243,6 +243,14 @@ class InTransactionTestCase(CommonCases, TransactionTestCase):
             column("TRUNCATE shop_reservation")
         assert count_events() == 0
 
+    @skipUnless(connection.vendor == "mysql", "only MySQL commits DDL implicitly")
+    def test_ddl_is_refused_if_the_only_event_is_from_a_finished_inner_block(self):
+        with refused("PB-023"), atomic():
+            with atomic():
+                outbox.add(order_placed())
+            column("DROP TABLE IF EXISTS nowhere")
+        assert count_events() == 0
+
     @skipUnless(connection.vendor != "mysql", "MySQL commits DDL implicitly")
     def test_transactional_ddl_commits_together_with_an_event(self):
         with atomic(), connection.cursor() as cursor:
