@@ -84,6 +84,9 @@ class HoldConformance:
         head, next_head, _ = relay.read()
         replacement = hold_on(next_head, "dead")._replace(reason="it failed too")
         relay.settle(holds=[hold_on(head, "outage", 5.0)._replace(cause="destination-rejects")])
+        (stored,) = relay.store.holds(range(PARTITIONS), drain_only=False)
+        assert stored.cause == "destination-rejects"
+
         relay.settle(holds=[replacement])
         assert list(relay.store.holds(range(PARTITIONS), drain_only=False)) == [replacement]
 

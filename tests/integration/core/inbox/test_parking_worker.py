@@ -740,14 +740,14 @@ def test_dead_letter_waits_after_a_lock_conflict_at_the_commit_of_its_callback(c
 
 def test_dead_letter_is_stored_without_a_callback_whose_commit_is_rejected(create_process: CreateProcess) -> None:
     process = create_process()
-    report_dead_letters(process)
+    reported = report_dead_letters(process)
     process.receive("a1")
     process.end("a1", Park(DEAD))
 
     process.callback_inbox.error_before_commit = sqlite3.IntegrityError()
     process.work()
 
-    assert (process.acknowledged(), process.parked()) == (["a1"], ["a1 DEAD 1"])
+    assert (reported, process.acknowledged(), process.parked()) == (["a1"], ["a1"], ["a1 DEAD 1"])
 
 
 def test_callback_is_tried_three_times_if_it_keeps_meeting_lock_conflicts(create_process: CreateProcess) -> None:

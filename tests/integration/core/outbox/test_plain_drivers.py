@@ -134,6 +134,10 @@ def use_every_feature(client: Client, database: Engine) -> None:
         assert client.call(client.inbox.once_each, client.connection, ["c", "a", "b"]) == ["c", "b"]
         assert client.call(client.inbox.once_each, client.connection, ["a"]) == []
         assert client.call(client.inbox.once_by_key, client.connection, "a")
+
+    # The event that was already due is not parked, so later events of its key cannot overtake it.
+    assert query(database, "SELECT state FROM pillarbox_parked ORDER BY id") == ["CANCELED", "SCHEDULED", "SCHEDULED"]
+
     broker = MemoryPublisher()
     relay_for(url_of(database), broker).run(until_empty=True)
     arrived = [message for message in broker.arrived if message.destination == "orders"]

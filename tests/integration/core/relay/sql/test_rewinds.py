@@ -146,12 +146,18 @@ def test_reading_parked_rows_does_not_excuse_a_missing_event_in_flight(outbox: S
 
 
 @pytest.mark.parametrize("shared_outbox", ["postgres"], indirect=True)
-def test_new_connection_looks_for_the_receipt_of_the_latest_batch(outbox: SqlOutbox) -> None:
+@pytest.mark.parametrize("was_parked", [False, True], ids=["ready", "parked"])
+def test_new_connection_looks_for_the_receipt_of_the_latest_batch(outbox: SqlOutbox, was_parked: bool) -> None:
     outbox.add([event(), event()])
     relay = outbox.relay()
     earlier, latest = relay.read()
     relay.settle(sent=[earlier])
-    relay.settle(sent=[latest])
+    if was_parked:
+        relay.settle(parked=[park(latest, "RETRY", 0.0)])
+        relay.settle(sent_parked=[latest])
+    else:
+        relay.settle(sent=[latest])
+
     outbox.run(f"DELETE FROM pillarbox_receipt WHERE id = {latest.key.id}")
     outbox.restore_ready_row(latest)
 
