@@ -4,7 +4,6 @@ import json
 import re
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -76,45 +75,33 @@ def test_requeue_names_the_consumers_that_would_handle_the_events_and_asks(workl
 
 @runs_on("rabbitmq", "mysql+database", in_ci="rabbitmq")
 @pytest.mark.parametrize("remedy", ["handler", pytest.param("ignore", marks=pytest.mark.long)])
-def test_a_dropped_type_is_a_warning_until_it_is_handled_or_ignored(workload: Workload, remedy: str) -> None:
-    stock, mail = workload.stock, workload.mail
+def test_another_services_new_type_waits_until_it_is_handled_or_ignored(workload: Workload, remedy: str) -> None:
+    stock = workload.stock
     workload.inbox = workload.create_database().create_tables()
-    stock.handles = (COMMON, RARE.removesuffix("d"))
-    mail.handles, mail.ignores = (COMMON,), ("order.ref*",)
+    stock.handles = (COMMON,)
 
-    def find_drops() -> list[dict[str, Any]]:
+    def list_advice() -> list[str]:
         findings = workload.run("status", "--json", "--database", workload.inbox.url).json["findings"]
-        return [finding for finding in findings if finding["cause"] == "consumer-drops-events"]
+        return [finding["advice"] for finding in findings if finding["cause"] == "consumer-retries"]
 
     workload.add_round()
-    workload.work(mail)
+    workload.work(workload.mail)
     log = workload.run("consume", stock.name, "--until-empty").err
-    assert f"reading {workload.topic}, with handlers for order.changed, order.refunde\n" in log
-    assert re.search(r"WARNING.* drops events of type 'order.refunded'", log)
-    (finding,) = find_drops()
-    assert (finding["severity"], finding["subject"], finding["events"]) == ("warning", stock.name, 1)
-    assert finding["evidence"] == [f"it has no handler for {RARE!r}, but has one for the similar type 'order.refunde'"]
-    assert f"`consumer.ignore({RARE!r})`" in finding["advice"]
+    assert f"consumer.ignore({RARE!r})" in log
+    (advice,) = list_advice()
+    assert f"`consumer.ignore({RARE!r})`" in advice
 
-    workload.inbox.execute("DELETE FROM pillarbox_inbox_consumer")  # Old heartbeats are deleted after a restart.
     workload.add_round()
     workload.work()
-    assert len(find_drops()) == 1
-    assert workload.list_parked(stock) == []
-
-    page = Page("consumer-drops-events", workload)
     if remedy == "ignore":
-        page.says("add `consumer.ignore")
-        stock.ignores = ("order.ref*",)
-        workload.consume(stock)
+        stock.ignores = (RARE,)
     else:
-        page.says("Follow the numbered steps of `pillarbox runbook new-consumer`")
         stock.handles = (COMMON, RARE)
-        with workload.running(stock):
-            Page("new-consumer", workload, NAME=stock.name).reconcile_and_requeue()
-        workload.work()
+    workload.consume(stock)
+
+    if remedy == "handler":
         workload.assert_applied_once(stock)
-    assert find_drops() == []
+    assert (list_advice(), workload.list_parked(stock)) == ([], [])
 
 
 @runs_on("database", "kafka")

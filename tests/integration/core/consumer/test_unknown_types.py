@@ -9,13 +9,12 @@ from dataclasses import make_dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
-from uuid import UUID
 
 import pytest
-from sqlalchemy import update
+from sqlalchemy import insert, update
 from sqlalchemy.orm import Session
 
-from pillarbox import Consumer, Event, Outbox, Pillarbox, Received, RetryPolicy, event_type
+from pillarbox import Consumer, Event, Pillarbox, Received, RetryPolicy, event_type
 from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.core.consumer.running.heartbeat import send_heartbeats
 from pillarbox.core.inbox import heartbeats
@@ -48,14 +47,6 @@ def paid() -> str:
     return unique("paid")
 
 
-def add_to_outbox(harness: ConsumerHarness, n: int, name: str, prefix: str = "") -> Message:
-    install(harness.database, ["outbox"], table_prefix=prefix)
-    event = Event({"n": n}, type=name)
-    with harness.database.begin() as connection:
-        queued = Outbox(table_prefix=prefix).add(connection, event, to=harness.source)
-    return harness.message(n, event_type=name, event_id=str(queued.id))
-
-
 def record(event: Received[Thing], session: Session) -> None:
     write_effect(session, event.id, str(event.payload.n))
 
@@ -84,38 +75,53 @@ def age_heartbeats(harness: ConsumerHarness) -> None:
 
 
 @pytest.mark.matrix("each_case_and_database")
-def test_a_service_without_an_outbox_drops_a_type_and_can_handle_it_later(harness: ConsumerHarness, paid: str) -> None:
-    dropped = harness.message(1, event_type=paid)
-    assert consume(harness, dropped, harness.message(2)) == []
-    harness.send(dropped)
+def test_an_event_without_a_handler_waits_in_order_whoever_has_sent_it(harness: ConsumerHarness, paid: str) -> None:
+    assert consume(harness, harness.message(1, event_type=paid), harness.message(2)) == ["HELD", "RETRY"]
+    assert f"consumer.ignore({paid!r})" in run_command(harness, "status")
+
     with make_release_that_handles(harness, paid).start():
-        wait_until(lambda: harness.notes() == ["2", "1"])
+        wait_until(lambda: harness.notes() == ["1", "2"])
 
 
-def test_another_services_type_is_counted_logged_once_and_shown(
+def test_a_type_that_the_previous_release_has_dropped_now_waits(harness: ConsumerHarness, paid: str) -> None:
+    name = harness.recording_consumer("stock").name
+    with harness.database.begin() as connection:
+        connection.execute(insert(inbox_event_type).values(consumer=name, event_type=paid, had_handler=False))
+
+    assert consume(harness, harness.message(1, event_type=paid)) == ["RETRY"]
+
+
+def test_drop_keeps_a_type_that_has_had_a_handler(harness: ConsumerHarness, paid: str) -> None:
+    make_release_that_handles(harness, paid).start().stop()
+    age_heartbeats(harness)
+    consumer = harness.recording_consumer("stock", on_unknown_type="drop")
+    harness.send(harness.message(1, event_type=paid))
+
+    with consumer.start():
+        wait_until(lambda: consumer.stats.acknowledged == 1)
+
+    assert [row.state for row in harness.parked(consumer)] == ["RETRY"]
+
+
+def test_drop_keeps_an_unknown_task(harness: ConsumerHarness) -> None:
+    runtime = runtime_of(harness.recording_consumer("tasks", on_unknown_type="drop"))
+    runtime.handlers.has_task = lambda _: False
+
+    with harness.database.connect() as connection:
+        assert not runtime.unknown_types.can_finish(connection, "shop.tasks.new", [harness.source])
+
+
+def test_a_dropped_type_is_counted_logged_once_and_shown(
     harness: ConsumerHarness, paid: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(heartbeats, "INTERVAL_SECONDS", 0.2)
-    install(harness.database, ["outbox"])
-    consumer = harness.recording_consumer(max_parked=1)
+    consumer = harness.recording_consumer(max_parked=1, on_unknown_type="drop")
     harness.send(*(harness.message(n, event_type=paid) for n in range(300)), harness.message())
     with caplog.at_level(logging.INFO, "pillarbox.consumer"), consumer.start():
         wait_until(lambda: consumer.stats.applied == 1)
         wait_until(lambda: f"dropped without a handler: {paid} (300)" in run_command(harness, "status"))
     assert [record.levelname for record in caplog.records if paid in record.getMessage()] == ["WARNING"]
     assert not harness.parked(consumer)
-
-
-@pytest.mark.matrix("each_case_and_database")
-def test_an_event_from_a_newer_release_waits_in_order_whatever_the_old_release_imports(
-    harness: ConsumerHarness, paid: str
-) -> None:
-    event_type(paid)(make_dataclass("Paid", ["n"]))
-    Pillarbox(harness.database, broker="database", routes={paid: "orders"})
-    harness.consumer("billing").on(paid)(record)
-    assert consume(harness, add_to_outbox(harness, 1, paid), harness.message(2)) == ["HELD", "RETRY"]
-    with make_release_that_handles(harness, paid).start():
-        wait_until(lambda: harness.notes() == ["1", "2"])
 
 
 def test_a_release_that_does_not_import_a_handler_keeps_its_new_events_and_its_retries(
@@ -144,21 +150,24 @@ def test_a_release_that_does_not_import_a_handler_keeps_its_new_events_and_its_r
         wait_until(lambda: sorted(harness.notes()) == ["1", "2"])
 
 
-@pytest.mark.parametrize("listed_by", ["class", "name", "pattern"])
+@pytest.mark.parametrize("listed_by", ["class", "name", "pattern", "policy"])
 def test_a_restart_with_ignore_discards_the_waiting_events_and_releases_their_keys(
     harness: ConsumerHarness, paid: str, listed_by: str
 ) -> None:
-    assert consume(harness, add_to_outbox(harness, 1, paid), harness.message(2)) == ["HELD", "RETRY"]
+    assert consume(harness, harness.message(1, event_type=paid), harness.message(2)) == ["HELD", "RETRY"]
     listed: dict[str, Any] = {"class": event_type(paid)(make_dataclass("Paid", ["n"])), "name": paid, "pattern": "*"}
-    consumer = harness.recording_consumer("stock")
-    consumer.ignore(listed[listed_by])
+    if listed_by == "policy":
+        consumer = harness.recording_consumer("stock", on_unknown_type="drop")
+    else:
+        consumer = harness.recording_consumer("stock")
+        consumer.ignore(listed[listed_by])
     with consumer.start():
         wait_until(lambda: harness.notes() == ["2"] and not harness.parked(consumer))
     assert consumer.stats.unhandled == 1
 
 
-def test_an_own_type_waits_if_only_other_types_are_ignored(harness: ConsumerHarness, paid: str) -> None:
-    assert consume(harness, add_to_outbox(harness, 1, paid), ignore=["invoice.*", paid[:-1]]) == ["RETRY"]
+def test_a_type_waits_if_only_other_types_are_ignored(harness: ConsumerHarness, paid: str) -> None:
+    assert consume(harness, harness.message(1, event_type=paid), ignore=["invoice.*", paid[:-1]]) == ["RETRY"]
 
 
 @pytest.mark.parametrize(
@@ -180,41 +189,13 @@ def test_a_type_that_was_handled_is_dropped_only_if_it_is_listed_exactly_and_no_
         assert runtime_of(consumer).unknown_types.can_finish(connection, paid, [harness.source]) == (not states)
 
 
-def test_an_event_waits_if_the_outbox_may_have_pruned_it(
-    harness: ConsumerHarness, paid: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    (tmp_path / "pillarbox.toml").write_text("[retention]\nkeep = 0\n")
-    monkeypatch.chdir(tmp_path)
-    install(harness.database, ["outbox"])
-    assert consume(harness, harness.message(1, event_type=paid)) == ["RETRY"]
-
-
-def test_an_old_event_of_another_service_is_dropped_and_delays_no_new_event(
-    harness: ConsumerHarness, paid: str
-) -> None:
-    install(harness.database, ["outbox"])
-    milliseconds = int((datetime.now(UTC) - timedelta(days=8)).timestamp() * 1_000)
-    harness.send(harness.message(event_type=paid, event_id=str(UUID(f"{milliseconds:012x}70008000{0:012x}"))))
-    for n in range(20):
-        harness.send(harness.message(event_type=paid, key=f"k{n}"), harness.message(n, key=f"k{n}"))
-    consumer = harness.recording_consumer()
-    with consumer.start():
-        wait_until(lambda: consumer.stats.acknowledged == 41)
-    assert (consumer.stats.applied, consumer.stats.unhandled) == (20, 21)
-
-
-def test_a_pruned_event_waits_if_the_consumer_has_waited_for_its_type(harness: ConsumerHarness, paid: str) -> None:
-    assert consume(harness, add_to_outbox(harness, 1, paid)) == ["RETRY"]
-    assert consume(harness, harness.message(2, event_type=paid, key="other")) == ["RETRY", "RETRY"]
-
-
 @pytest.mark.parametrize(("fix", "notes"), [("handler", ["1", "2", "3", "4"]), ("ignore", ["2", "4"])])
 def test_a_replay_after_a_late_fix_keeps_the_order_of_the_key(
     harness: ConsumerHarness, paid: str, fix: str, notes: list[str]
 ) -> None:
     broken = harness.recording_consumer("stock", unknown_type_wait=0)
     for n in (1, 3):
-        harness.send(add_to_outbox(harness, n, paid), harness.message(n + 1))
+        harness.send(harness.message(n, event_type=paid), harness.message(n + 1))
     with broken.start() as running:
         harness.wait_until_finished(running, broken, 4)
     error = harness.dead_letters(broken)[0].error
@@ -234,18 +215,18 @@ def test_a_replay_after_a_late_fix_keeps_the_order_of_the_key(
 
 def test_a_dead_letter_holds_no_key_without_keep_order(harness: ConsumerHarness, paid: str) -> None:
     consumer = harness.recording_consumer(unknown_type_wait=0, keep_order=False)
-    harness.send(add_to_outbox(harness, 1, paid), harness.message(2))
+    harness.send(harness.message(1, event_type=paid), harness.message(2))
     with consumer.start() as running:
         harness.wait_until_finished(running, consumer, 2)
     assert (len(harness.dead_letters(consumer)), harness.notes()) == (1, ["2"])
 
 
 def test_a_restart_does_not_begin_the_wait_again(harness: ConsumerHarness, paid: str) -> None:
-    assert consume(harness, add_to_outbox(harness, 1, paid)._replace(key="other")) == ["RETRY"]
+    assert consume(harness, harness.message(1, event_type=paid)._replace(key="other")) == ["RETRY"]
     with harness.database.begin() as connection:
         is_missing = inbox_event_type.c.missing_since.is_not(None)
         connection.execute(update(inbox_event_type).where(is_missing).values(missing_since=YESTERDAY))
-    assert consume(harness, add_to_outbox(harness, 2, paid)) == ["DEAD", "RETRY"]
+    assert consume(harness, harness.message(2, event_type=paid)) == ["DEAD", "RETRY"]
 
 
 def test_an_ignored_task_waits_while_a_process_runs_that_may_still_have_it(harness: ConsumerHarness) -> None:
@@ -288,61 +269,6 @@ def test_deliver_to_raises_for_an_event_that_would_wait(sqlite_url: str, paid: s
     stock.ignore(paid)
     assert pillarbox_outbox.deliver_to(stock).unhandled == 1
     engine.dispose()
-
-
-def test_an_application_recognizes_the_outbox_with_its_table_prefix(harness: ConsumerHarness, paid: str) -> None:
-    pillarbox = Pillarbox(harness.database, broker=str(harness.under_test.broker), table_prefix="shop_")
-    pillarbox.install()
-    stock = pillarbox.consumer("stock", sources=[harness.source])
-    stock.on("thing.happened")(record)
-    with harness.database.begin() as connection:
-        own = pillarbox.add(connection, Event({}, type=paid), to=harness.source)
-    harness.send(add_to_outbox(harness, 1, unique("foreign")), harness.message(event_type=paid, event_id=str(own.id)))
-    with stock.start():
-        wait_until(lambda: stock.stats.acknowledged == 2)
-    assert [row.event_type for row in harness.parked(stock)] == [paid]
-
-
-def test_an_own_event_waits_after_another_service_has_sent_the_same_type(harness: ConsumerHarness, paid: str) -> None:
-    assert consume(harness, harness.message(1, event_type=paid), add_to_outbox(harness, 2, paid)) == ["RETRY"]
-
-
-def test_a_running_process_notices_a_new_outbox(harness: ConsumerHarness, paid: str) -> None:
-    old = harness.recording_consumer("stock")
-    with old.start():
-        harness.send(harness.message(1, event_type=unique("foreign")))
-        wait_until(lambda: old.stats.acknowledged == 1)
-        harness.send(add_to_outbox(harness, 2, paid))
-        wait_until(lambda: old.stats.acknowledged == 2)
-    assert [row.event_type for row in harness.parked(old)] == [paid]
-
-
-def test_a_consumer_finds_a_prefixed_outbox_beside_a_hand_written_one(harness: ConsumerHarness, paid: str) -> None:
-    with harness.database.begin() as connection:
-        connection.exec_driver_sql("CREATE TABLE outbox_event (id INTEGER PRIMARY KEY)")
-    foreign = harness.message(1, event_type=unique("foreign"))
-    assert consume(harness, foreign, add_to_outbox(harness, 2, paid, prefix="shop_")) == ["RETRY"]
-
-
-@pytest.mark.parametrize("setting", ["routes", "table_prefix", "outboxes"])
-def test_an_event_waits_if_the_consumer_cannot_see_the_configured_outbox(
-    harness: ConsumerHarness, paid: str, setting: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    if setting == "outboxes":
-        (tmp_path / "pillarbox.toml").write_text('[outboxes.eu]\ndatabase = "sqlite:///eu.db"\n')
-        monkeypatch.chdir(tmp_path)
-    pillarbox = Pillarbox(
-        harness.database,
-        broker=str(harness.under_test.broker),
-        routes={"thing.happened": "orders"} if setting == "routes" else None,
-        table_prefix="shop_" if setting == "table_prefix" else "",
-    )
-    stock = pillarbox.consumer("stock", sources=[harness.source])
-    stock.on("thing.happened")(record)
-    harness.send(harness.message(event_type=paid))
-    with stock.start():
-        wait_until(lambda: stock.stats.acknowledged == 1)
-    assert [row.state for row in harness.parked(stock)] == ["RETRY"]
 
 
 def test_an_ignored_type_waits_for_the_next_run_of_a_scheduled_process(harness: ConsumerHarness, paid: str) -> None:
