@@ -16,7 +16,6 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Outbox
 from pillarbox.core.consumer import Received
-from pillarbox.errors import TransactionTooLargeError
 from pillarbox.events.event import Event
 from pillarbox_lab.alarms import Alarm, AlarmRaised, lab_alarm, lab_notification
 from pillarbox_lab.clients import open_sender
@@ -110,14 +109,13 @@ def swallow_errors(harness: Harness, wrong: bool) -> Measurements:
 def add_huge_transaction(harness: Harness, wrong: bool) -> Measurements:
     """Add many events in one transaction, and then add one alarm in a second transaction.
 
-    The program adds 1,000 events for each alarm in the harness, and increases `max_events` to allow that many.
+    The program adds 1,000 events for each alarm in the harness.
     The correction commits each chunk and waits until it is published. Delays are measured with the database's clock.
     """
     total = 1_000 * len(harness.alarms)
     to = harness.broker.destination
     chunk = [Event(AlarmRaised("imported", 20), key=str(number)) for number in range(CHUNK_SIZE)]
-    default_error = _error_with_default_limits(harness, chunk * (total // CHUNK_SIZE if wrong else 1))
-    outbox = Outbox(bind=harness.shop, max_events=total)
+    outbox = Outbox(bind=harness.shop)
     harness.start_relay(harness.database)
     added = []
     with Session(harness.shop) as session:
@@ -138,19 +136,8 @@ def add_huge_transaction(harness: Harness, wrong: bool) -> Measurements:
         "messages": len(harness.broker.records()),
         "delay of the first event (s)": round(first_sent - first_added, 2),
         "delay of the next alarm (s)": round(alarm_sent - alarm_added, 2),
-        "Pillarbox raises": default_error,
     }
     return Measurements(figures, "nothing sent until the end" if first_sent > last_added else "")
-
-
-def _error_with_default_limits(harness: Harness, events: list[Event[AlarmRaised]]) -> str:
-    """Describe the error that the default limits raise for ``events`` in one transaction, which is rolled back."""
-    with Session(harness.shop) as session:
-        try:
-            Outbox(bind=harness.shop).add_all(session, events, harness.broker.destination)
-        except TransactionTooLargeError as error:
-            return f"{error.code}, by default"
-    return "nothing"
 
 
 def _added_and_sent_at(harness: Harness, event_id: str) -> tuple[float, float]:
