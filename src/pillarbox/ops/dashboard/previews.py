@@ -25,6 +25,7 @@ from pillarbox.ops.queries import consumer_failures, holds
 from pillarbox.ops.queries.failure_groups import (
     FailureGroups,
     FailureSummary,
+    Grouper,
     from_outbox_row,
     from_parked_row,
     group_consumer_failures,
@@ -47,6 +48,7 @@ class FailurePreview:
     """The failures that a replay or discard would affect.
 
     Attributes:
+        groups: All of the failures, grouped by error.
         content: The headers and payload of the first example.
         held_events: The number of deliveries (not events) that the failures block.
         held_keys: The number of distinct keys among the held deliveries.
@@ -55,6 +57,7 @@ class FailurePreview:
 
     snapshot: FailureSnapshot
     examples: Sequence[FailureSummary]
+    groups: FailureGroups
     content: events.EventContent | None
     held_events: int
     held_keys: int
@@ -75,10 +78,11 @@ def preview_relay_failures(
     held = holds.read_held_rows(connection, map(ordering_key_of, rows), MAX_HELD_COUNTED)
     content = events.read_content(connection, rows[0].id) if rows else None
     held_keys = len({key for key, _ in held})
-    examples = [from_outbox_row(row) for row in rows[:MAX_EXAMPLES]]
+    failures = [from_outbox_row(row) for row in rows]
     return FailurePreview(
         snapshot=RelayFailureSnapshot.of(connection, rows),
-        examples=examples,
+        examples=failures[:MAX_EXAMPLES],
+        groups=_group(failures),
         content=content,
         held_events=len(held),
         held_keys=held_keys,
@@ -102,15 +106,23 @@ def preview_consumer_failures(
         content = events.EventContent(message.content_type, message.headers, len(message.payload), shown)
         traceback = "".join(consumer_failures.read_tracebacks(connection, consumer, [message.event_id]).values())
 
-    examples = [from_parked_row(row) for row in rows[:MAX_EXAMPLES]]
+    failures = [from_parked_row(row) for row in rows]
     return FailurePreview(
         snapshot=ConsumerSnapshot.of(consumer, rows),
-        examples=examples,
+        examples=failures[:MAX_EXAMPLES],
+        groups=_group(failures),
         content=content,
         held_events=sum(held),
         held_keys=len(held),
         traceback=traceback,
     )
+
+
+def _group(failures: Sequence[FailureSummary]) -> FailureGroups:
+    grouper = Grouper()
+    for failure in failures:
+        grouper.add(failure)
+    return grouper.result()
 
 
 @dataclass(frozen=True, slots=True)

@@ -82,6 +82,7 @@ def _environment(language: str) -> Environment:
         number="{:,.0f}".format,
         mask_json=mask_json,
         adapt_commands=adapt_commands,
+        digest=lambda text: hashlib.sha256(text.encode()).hexdigest()[:16],
         trace_id=_extract_trace_id,
         format_ranges=format_ranges,
     )
