@@ -10,11 +10,11 @@ from tests.support.cli.processes import Finished, Inline
 
 BROKERS = """
 from celery import Celery
-from pillarbox.brokers.memory.source import MemoryBroker
+from tests.support.brokers.memory_publisher import MemoryPublisher
 
 url = {url!r}
 celery = Celery(broker="memory://", set_as_current=False)
-publisher = MemoryBroker()
+publisher = MemoryPublisher()
 """
 
 APPLICATION = """
@@ -84,4 +84,4 @@ def test_asyncapi_has_the_bindings_of_the_broker(inline: Inline, form: str) -> N
 def test_debezium_refuses_to_replace_a_custom_publisher(inline: Inline, postgres_url: str) -> None:
     run = write_application(inline, PUBLISHER, "kafka://127.0.0.1:1", postgres_url)
     run("init")
-    run("debezium", "config").assert_stderr("PB-001", "publishes through MemoryBroker")
+    run("debezium", "config").assert_stderr("PB-001", "publishes through MemoryPublisher")

@@ -11,6 +11,7 @@ from tests.support.cli.endpoints import get
 from tests.support.cli.processes import Cli
 from tests.support.cli.several_outboxes import by_outbox, configure_relay, sent
 from tests.support.cli.shop import Shop
+from tests.support.paths import ROOT, python_path
 
 pytestmark = pytest.mark.matrix("each_case")
 
@@ -63,7 +64,7 @@ def test_unavailable_broker_does_not_affect_other_outboxes(cli: Cli, tmp_path: P
 
 FAILING_PUBLISHER = """
 from pathlib import Path
-from pillarbox.brokers.memory.publisher import MemoryPublisher
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from pillarbox.errors import ConfigError
 
 class Failing(MemoryPublisher):
@@ -80,7 +81,8 @@ def test_relay_restarts_after_an_error_that_would_end_a_process_with_one_outbox(
     two = Shop(sqlite_shop(tmp_path, "two").database, "failing:Failing")
     one.add_events(2)
     two.add_events(3)
-    with cli.started(*configure_relay(cli, one=one, two=two), "--config", "pillarbox.toml") as relay:
+    command = configure_relay(cli, one=one, two=two)
+    with cli.started(*command, "--config", "pillarbox.toml", env={"PYTHONPATH": python_path(ROOT)}) as relay:
         relay.wait_for(".two waits for a restart after an error: [PB-001] The certificate is missing.")
         relay.until(lambda: sent(one) == 2 and "the relay is restarting" in get(relay, "/ready")[1])
         assert get(relay, "/health")[0] == 200
@@ -92,7 +94,7 @@ def test_relay_restarts_after_an_error_that_would_end_a_process_with_one_outbox(
 
 UNAVAILABLE_FACTORY = """
 from pathlib import Path
-from pillarbox.brokers.memory.publisher import MemoryPublisher
+from tests.support.brokers.memory_publisher import MemoryPublisher
 
 def broker():
     if not Path("fixed").exists():
@@ -107,7 +109,7 @@ def test_relay_is_built_once_the_function_that_creates_its_broker_succeeds(cli: 
     two = Shop(sqlite_shop(tmp_path, "two").database, "factory:broker")
     two.add_events(3)
     command = configure_relay(cli, one=sqlite_shop(tmp_path, "one"), two=two)
-    with cli.started(*command, "--config", "pillarbox.toml") as relay:
+    with cli.started(*command, "--config", "pillarbox.toml", env={"PYTHONPATH": python_path(ROOT)}) as relay:
         relay.wait_for("The secret store is unavailable.")
         (cli.folder / "fixed").touch()
         relay.until(lambda: sent(two) == 3)

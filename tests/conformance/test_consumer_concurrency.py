@@ -13,13 +13,13 @@ from sqlalchemy import Engine, insert, select
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Event, Outbox, Received, install, relay_for
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.consumer.parking.claiming import LeaseRenewer
 from pillarbox.effects import MANUAL, Effects
 from pillarbox.events.message import PACKED
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, unique_names, write_effect
 from pillarbox_lab.conformance.consumer_parking import AN_HOUR, failing_consumer
 from tests.support.brokers.memory import InMemory
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.consumer.shared_database import shared_database
 
 ASYNC_DRIVERS = {"postgresql": "postgresql+asyncpg", "mysql": "mysql+aiomysql"}

@@ -2,13 +2,13 @@
 
 import pytest
 
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Outcome, Rejected
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.events.message import Message, to_headers
 from pillarbox_lab.conformance.publisher import PublisherConformance
 from pillarbox_lab.conformance.publisher_harness import Arrived
 from services.access import unique
+from tests.support.brokers.memory_publisher import MemoryPublisher
 
 
 class InMemory:

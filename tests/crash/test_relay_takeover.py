@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from pillarbox import RelaySettings, relay_for
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.events.partitions import PARTITIONS
 from services.access import fresh_database, wait_for_removals
 from services.own_mysql import own_mysql
 from services.own_postgres import own_postgres
 from services.waiting import wait_until
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.cli.processes import Started
 from tests.support.deadlines import FOREVER
 from tests.support.relay.process_harness import KEYS, RelayHarness

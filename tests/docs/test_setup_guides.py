@@ -174,7 +174,7 @@ old_outbox.c.payload.type = Text()
 
 from bridge import move_events
 from pillarbox import install, relay_for, sqlite_engine
-from pillarbox.brokers.memory.publisher import MemoryPublisher
+from tests.support.brokers.memory_publisher import MemoryPublisher
 
 install(engine := sqlite_engine("sqlite:///shop.db"))
 old_outbox.create(engine)
@@ -186,6 +186,7 @@ print([(message.payload, message.content_type) for message in publisher.arrived]
 """
 
 
-def test_the_bridge_publishes_a_text_payload_unchanged(tmp_path: Path) -> None:
+def test_the_bridge_publishes_a_text_payload_unchanged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", python_path(ROOT))
     write_guide(tmp_path, {"Event(envelope,": 'Event(payload.encode(), content_type="application/json",'})
     assert """[(b'{"total": 1.10}', 'application/json')]""" in run_python(tmp_path, "-c", TEXT_PAYLOAD)

@@ -51,7 +51,7 @@ IDLE_APPLICATION = """
     from unittest.mock import Mock
     import gevent
     from pillarbox import install, relay_for
-    from pillarbox.brokers.memory.publisher import MemoryPublisher
+    from tests.support.brokers.memory_publisher import MemoryPublisher
     from pillarbox.db.connections.engines import create_own_engine
     from pillarbox.core.relay.sql import wakeup
 

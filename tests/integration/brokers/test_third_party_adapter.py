@@ -11,7 +11,6 @@ from sqlalchemy import Engine, create_engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Event, Outbox, Pillarbox, Received, Topic, relay_for
-from pillarbox.brokers.memory.source import MemorySource
 from pillarbox.brokers.registry import find_adapter, get_adapter, registered_schemes
 from pillarbox.db.migrations.install import install
 from pillarbox.db.schema import inbox_event
@@ -20,8 +19,9 @@ from pillarbox.wiring.brokers import import_broker
 from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.publisher_harness import message
 from services.waiting import wait_until
+from tests.support.brokers.memory_source import MemorySource
 from tests.support.cli.processes import Cli
-from tests.support.paths import python_path
+from tests.support.paths import ROOT, python_path
 
 ENTRY_POINTS = """
 [pillarbox.brokers]
@@ -48,7 +48,7 @@ WITHOUT_CLIENT = BrokerAdapter(publisher="pigeon_sdk:Publisher", client_module="
 
 CLIENT = """
 from pillarbox.brokers import Confirmed, Publisher, PublisherCapabilities, QueueReport, publish_one_by_one
-from pillarbox.brokers.memory.source import MemoryBroker
+from tests.support.brokers.memory_source import MemoryBroker
 
 SERVER = MemoryBroker()
 URL = "pigeon://loft"
@@ -158,7 +158,7 @@ def test_an_adapter_declares_the_queues_of_all_consumers_together(engine: Engine
 
 def test_init_calls_the_install_hook(tmp_path: Path, sqlite_url: str) -> None:
     arguments = ("init", "--database", sqlite_url, "--broker", "pigeon://loft")
-    finished = Cli(tmp_path).run(*arguments, env={"PYTHONPATH": python_path(tmp_path)})
+    finished = Cli(tmp_path).run(*arguments, env={"PYTHONPATH": python_path(tmp_path, ROOT)})
 
     assert finished.code == 0, finished.err
     assert "Registered the sender at pigeon://loft." in finished.out
@@ -168,7 +168,7 @@ def test_init_calls_the_install_hook(tmp_path: Path, sqlite_url: str) -> None:
 def test_the_doctor_accepts_an_adapter_that_only_consumes(tmp_path: Path, sqlite_url: str) -> None:
     install(sqlite_url, ["inbox"])
     arguments = ("doctor", "--database", sqlite_url, "--broker", "pigeon-only-source://loft")
-    finished = Cli(tmp_path).run(*arguments, env={"PYTHONPATH": python_path(tmp_path)})
+    finished = Cli(tmp_path).run(*arguments, env={"PYTHONPATH": python_path(tmp_path, ROOT)})
 
     assert finished.code == 0, finished.out + finished.err
 

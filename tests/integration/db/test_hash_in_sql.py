@@ -6,8 +6,8 @@ import pytest
 from sqlalchemy import create_engine, text
 
 from pillarbox import install, relay_for
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.events.partitions import hash_of, partition_of
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.docs.guides import sql_blocks
 from tests.support.outbox.key_hashes import VECTORS
 

@@ -15,11 +15,11 @@ from sqlalchemy import URL, Engine, create_engine, event, make_url, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from pillarbox import Event, Outbox, install, relay_for
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.errors import AccessDeniedError, ConfigError
 from services.own_postgres import own_postgres
 from services.waiting import wait_until
+from tests.support.brokers.memory_publisher import MemoryPublisher
 
 
 class Server(NamedTuple):
@@ -132,7 +132,7 @@ def test_a_relay_uses_the_credentials_of_a_mysql_application_engine(
 def test_PB_008_a_password_masked_by_str_is_named_as_the_cause(postgres: Server) -> None:
     engine = create_engine(postgres.url.set(password="right"))
     with pytest.raises(AccessDeniedError, match=r"str\(engine\.url\) hides it"):
-        relay_for(str(engine.url), "memory:").run(until_empty=True)
+        relay_for(str(engine.url), MemoryPublisher()).run(until_empty=True)
 
 
 def test_PB_001_an_ssl_context_is_refused_instead_of_ignored(postgres: Server) -> None:

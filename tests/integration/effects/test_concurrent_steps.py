@@ -14,11 +14,11 @@ from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy
-from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.core.inbox.operator_actions import Operator, act
 from pillarbox.effects import Effects
 from pillarbox.errors import ConfigError, EffectRefusedError
 from pillarbox_lab.conformance.consumer_harness import make_message
+from tests.support.brokers.memory_source import MemoryBroker
 from tests.support.outbox.shop import on_drivers, unique_order_name
 
 on_async_drivers = on_drivers("postgres-asyncpg", "mysql-asyncmy", fixture="async_engine")
@@ -35,7 +35,9 @@ class Trips:
         name = unique_order_name()
         failures = FailurePolicy(on_error={Exception: "drop", ConfigError: "drop"}, retry=RetryPolicy(max_attempts=1))
         self.broker = MemoryBroker()
-        self.consumer = Consumer(name, database=engine, broker=self.broker, sources=["trips"], failures=failures)
+        self.consumer = Consumer(
+            name, database=engine, broker=self.broker.resolved, sources=["trips"], failures=failures
+        )
         self.effects = Effects(name, engine)
         self.calls: dict[str, list[str]] = defaultdict(list)
 

@@ -16,10 +16,10 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy
-from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.core.consumer.parking import failure_handling
 from pillarbox.effects import SAME_KEY, Effects
 from pillarbox.errors import EffectInDoubtError, EffectNotDoneError, EffectRefusedError
+from tests.support.brokers.memory_source import MemoryBroker
 from tests.support.outbox.shop import Order, count_orders, on_drivers, unique_order_name
 
 on_postgres_and_mysql = on_drivers("postgres-psycopg", "mysql-pymysql")
@@ -32,7 +32,9 @@ class Billing:
     def __init__(self, engine: Engine | AsyncEngine, dropped: type[Exception] = Exception) -> None:
         self.name, self.broker, self.charges = unique_order_name(), MemoryBroker(), set[str]()
         failures = FailurePolicy(on_error={dropped: "drop"}, retry=RetryPolicy(base=0.01, cap=0.01))
-        self.consumer = Consumer(self.name, database=engine, broker=self.broker, sources=["orders"], failures=failures)
+        self.consumer = Consumer(
+            self.name, database=engine, broker=self.broker.resolved, sources=["orders"], failures=failures
+        )
         self.effects = Effects(self.name, engine)
 
     def charge(self, key: str) -> str:

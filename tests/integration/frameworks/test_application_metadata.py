@@ -8,6 +8,7 @@ from alembic.runtime.migration import MigrationContext
 from sqlalchemy import Column, Engine, Integer, MetaData, NullPool, Table, create_engine, inspect
 
 from pillarbox import Event, Outbox, PillarboxError, relay_for, tables
+from tests.support.brokers.memory_publisher import MemoryPublisher
 
 pytestmark = pytest.mark.parametrize(
     ("database_name", "prefix"), [("sqlite", ""), ("postgres", "shop_"), ("mariadb", "")], indirect=["database_name"]
@@ -26,7 +27,7 @@ def metadata(prefix: str) -> MetaData:
 def can_publish(engine: Engine, prefix: str) -> bool:
     with engine.begin() as connection:
         Outbox(table_prefix=prefix).add(connection, Event({}, type="item.created"), "items")
-    relay = relay_for(engine, "memory:", table_prefix=prefix)
+    relay = relay_for(engine, MemoryPublisher(), table_prefix=prefix)
     relay.run(until_empty=True)
     return relay.stats.sent == 1
 

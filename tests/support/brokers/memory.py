@@ -5,31 +5,32 @@ from uuid import uuid4
 
 import pytest
 
-from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities
+from tests.support.brokers.memory_source import MemoryBroker
 
 
 class InMemory:
     capabilities = ConsumerCapabilities("memory")
 
     def __init__(self) -> None:
-        self.broker = MemoryBroker()
+        self.server = MemoryBroker()
+        self.broker = self.server.resolved
 
     def new_source(self) -> str:
         name = f"source-{uuid4().hex[:8]}"
-        self.broker.declare(name)
+        self.server.declare(name)
         return name
 
     def send(self, messages: Sequence[Message]) -> None:
         for message in messages:
-            self.broker.send(message)
+            self.server.send(message)
 
     def send_raw(self, source: str, body: bytes) -> None:
-        self.broker.publish(source, body, {})
+        self.server.publish(source, body, {})
 
     def unacknowledged(self, source: str, consumer: str) -> int:
-        return self.broker.unacknowledged(source, consumer)
+        return self.server.unacknowledged(source, consumer)
 
 
 class InMemoryBroker:

@@ -8,8 +8,8 @@ from sqlalchemy import inspect
 
 from pillarbox import Event, Outbox, Relay, RelaySettings, relay_for
 from pillarbox.brokers import Rejected
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.events.message import Message
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.outbox.sql_outbox import SqlOutbox
 from tests.support.outbox.state_query import DELIVERIES
 from tests.support.relay_intervals import with_intervals

@@ -6,13 +6,13 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from uuid import uuid4
 
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.relay import RelaySettings
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.events.message import Message
 from pillarbox.support.config.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.relay_intervals import settings_with_intervals
 
 FAST_RETRY = RetryPolicy(base=0.01, cap=0.02, max_attempts=3, jitter=False)

@@ -8,13 +8,13 @@ from typing import Any
 from sqlalchemy import Connection, create_engine
 
 from pillarbox import Event, Outbox, RelaySettings, relay_for
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.relay import Relay
 from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.db.naming import Naming
 from pillarbox.ops.status.monitor import Monitor
 from pillarbox.support.config.retry import RetryPolicy
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.outbox.state_query import DELIVERIES
 from tests.support.relay_intervals import with_intervals
 

@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.relay import RelaySettings
 from pillarbox.core.relay.batch import Batch
 from pillarbox.core.relay.housekeeping import Housekeeping
@@ -16,6 +15,7 @@ from pillarbox.events.destination import Topic
 from pillarbox.support.config.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.deadlines import FOREVER
 from tests.support.fake_clock import FakeClock
 from tests.support.relay.failures import key_in_partition

@@ -9,7 +9,6 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.brokers.tasks.publisher import TaskApplication
 from pillarbox.core.relay import RelaySettings
@@ -19,6 +18,7 @@ from pillarbox.core.relay.sql.wakeup import CommitWatcher
 from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.events.message import Message
 from pillarbox.support.config.retry import RetryPolicy
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.relay.outbox_forms import OutboxForm
 from tests.support.relay.process_harness import RelayHarness
 from tests.support.relay_intervals import settings_with_intervals

@@ -6,13 +6,13 @@ from collections import Counter
 import pytest
 
 from pillarbox.brokers.kafka.client import PRIMED_SECONDS, PrimedPartitions
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.ordering import OUT_OF_TIME, BlockedKeys, ChainedBatch, MessageBatch, publish_one_by_one
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher_harness import message, messages
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.deadlines import FOREVER
 
 TOPIC, OTHER_TOPIC = Topic("there"), Topic("elsewhere")

@@ -104,13 +104,19 @@ def test_every_scheme_creates_a_matching_publisher() -> None:
         "sqs": "sqs://eu-west-1?account=123456789012",
         "redis": "redis://h",
         "rediss": "rediss://h",
-        "memory": "memory:",
     }
     assert urls.keys() == set(registered_schemes())
     for scheme, url in urls.items():
         publisher = make_publisher(url)
         assert scheme.startswith(publisher.capabilities.scheme)
         publisher.close()
+
+
+def test_memory_is_no_broker_and_is_not_offered() -> None:
+    with pytest.raises(InvalidUrlError, match="Unknown broker URL scheme 'memory'") as raised:
+        make_publisher("memory://")
+
+    assert "memory" not in raised.value.fix
 
 
 def test_kafka_url_lists_brokers_and_passes_options_to_the_client() -> None:

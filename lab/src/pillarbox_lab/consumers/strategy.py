@@ -47,7 +47,7 @@ class ConsumerConfig:
         from pillarbox_lab.clients.rocketmq import TopicReader
 
         adapter = BrokerAdapter(source=lambda url, consumer, sources, **_: TopicReader(self.broker, sources[0]))
-        return ResolvedBroker(adapter=adapter)
+        return ResolvedBroker("rocketmq", adapter, url=self.broker)
 
     def create_inbox_consumer(self) -> Consumer:
         """Return a Pillarbox consumer that has no handlers yet."""

@@ -15,7 +15,6 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received, RetryPolicy
-from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.core.consumer.transactions import inbox_connection
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
 from pillarbox.core.inbox.deduplication_sql import insert_record, start_records_with_lock_timeout
@@ -25,6 +24,7 @@ from pillarbox.errors import AccessDeniedError, DatabaseUnavailableError, Invali
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, crash_at, write_effect
 from services.waiting import wait_until
 from tests.support.brokers.memory import InMemory
+from tests.support.brokers.memory_source import MemoryBroker
 from tests.support.consumer.proxied_database import ProxiedDatabase, insert_effect_row
 from tests.support.consumer.proxied_database import database_name as database_name
 from tests.support.consumer.proxied_database import direct as direct
@@ -319,7 +319,7 @@ def test_deadlock_is_retried_without_counting_an_attempt(proxied: ProxiedDatabas
 def make_consumer(database: Engine | str) -> Consumer:
     broker = MemoryBroker()
     broker.declare("things")
-    consumer = Consumer("x", database=database, broker=broker, sources=["things"])
+    consumer = Consumer("x", database=database, broker=broker.resolved, sources=["things"])
     consumer.on("thing.happened")(_ignore)
     return consumer
 

@@ -10,7 +10,6 @@ from sqlalchemy import Engine, Row, text
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy
-from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.core.inbox.operator_actions import Operator, act
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
@@ -18,6 +17,7 @@ from pillarbox.effects import Effects, Lookup
 from pillarbox.effects.calls import idempotency_key
 from pillarbox.errors import EffectInDoubtError, EffectPendingError, EffectRefusedError
 from pillarbox.ops.repair.effects import Decision, resolve
+from tests.support.brokers.memory_source import MemoryBroker
 
 WAIT = 30.0
 HEADERS = {"id": "e-1", "eventType": "order.placed", "occurredAt": "2026-01-01T00:00:00Z"}
@@ -35,7 +35,7 @@ def test_effect_in_doubt_is_dead_lettered_and_its_replay_uses_the_recorded_resol
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE paid (event_id VARCHAR(100), receipt INTEGER)"))
     effects = Effects("billing", engine)
-    consumer = Consumer("billing", database=engine, broker=broker, sources=["orders"])
+    consumer = Consumer("billing", database=engine, broker=broker.resolved, sources=["orders"])
 
     def charge(key: str) -> object:
         called.append(key)
@@ -72,7 +72,7 @@ def test_refused_effect_is_dead_lettered_without_retries(database_url: str) -> N
     engine, broker = consumer_engine(database_url), MemoryBroker()
     install(engine, ["inbox"])
     effects = Effects("billing", engine)
-    consumer = Consumer("billing", database=engine, broker=broker, sources=["orders"])
+    consumer = Consumer("billing", database=engine, broker=broker.resolved, sources=["orders"])
 
     def charge(_: str) -> object:
         raise EffectRefusedError("card declined")
@@ -98,7 +98,7 @@ def test_retry_waits_until_an_empty_lookup_is_conclusive(database_url: str) -> N
     effects = Effects("billing", engine)
     retry = RetryPolicy(base=0.01, cap=0.01, max_attempts=3)
     consumer = Consumer(
-        "billing", database=engine, broker=broker, sources=["orders"], failures=FailurePolicy(retry=retry)
+        "billing", database=engine, broker=broker.resolved, sources=["orders"], failures=FailurePolicy(retry=retry)
     )
     lookups: list[float] = []
 

@@ -10,7 +10,6 @@ from sqlalchemy import Connection
 from sqlalchemy.orm import Session
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.brokers.memory.source import MemorySource
 from pillarbox.core.consumer import Received
 from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
@@ -20,6 +19,7 @@ from pillarbox.support import faultpoints
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, write_effect
 from pillarbox_lab.conformance.consumer_parking import failing_consumer
 from tests.support.brokers.memory import InMemory
+from tests.support.brokers.memory_source import MemorySource
 from tests.support.consumer.shared_database import shared_database
 from tests.support.deadlines import FOREVER
 from tests.support.fake_clock import FakeClock

@@ -12,12 +12,12 @@ import pytest
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Destination, Event, Exchange, Outbox, Received, event_type, install, relay_for, upcaster
-from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.errors import NewerSchemaVersionError
 from pillarbox_lab.conformance.consumer_harness import QUICK_RETRY, to_consumer_arguments
 from services.waiting import wait_until
+from tests.support.brokers.memory_source import MemoryBroker
 from tests.support.plugins.services_fixtures import MakeTopic
 
 WAIT = 60.0
@@ -63,7 +63,7 @@ def assert_all_versions_are_upcast(database: str, broker: str, to: str | Destina
     with relay_for(database, broker).running() as relay:
         wait_until_published(relay, 1)
         seen: list[Received[OrderCreated]] = []
-        consumer = Consumer("stock", database=consumer_engine(database), broker=broker, sources=[source])
+        consumer = Consumer("stock", database=consumer_engine(database), broker=broker.resolved, sources=[source])
 
         @consumer.on(OrderCreated)
         def reserve(event: Received[OrderCreated]) -> None:
@@ -114,7 +114,7 @@ def make_consumer(sqlite_url: str) -> Callable[..., tuple[Consumer, MemoryBroker
         consumer = Consumer(
             "stock",
             database=sqlite_url,
-            broker=broker,
+            broker=broker.resolved,
             sources=["orders"],
             **to_consumer_arguments({"retry": QUICK_RETRY, **choices}),
         )

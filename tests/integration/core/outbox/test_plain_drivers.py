@@ -27,9 +27,9 @@ from psycopg.types.json import JsonbDumper
 from sqlalchemy import Engine, create_engine, make_url
 
 from pillarbox import AsyncInbox, AsyncOutbox, CancelResult, Event, Outbox, Pillarbox, errors, install, relay_for
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.application.plain_drivers import find_adapter
 from services.access import fresh_database
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.databases.plain_drivers import Client, dsn_of, open_client
 from tests.support.docs.guides import write_files
 from tests.support.outbox.notifications import Channel

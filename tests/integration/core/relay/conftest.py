@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox.brokers.memory.publisher import MemoryPublisher
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.relay.process_harness import RelayHarness
 
 

@@ -10,11 +10,11 @@ import pytest
 from sqlalchemy import make_url
 
 from pillarbox import Relay, RelaySettings, relay_for
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.ops.doctor.connection_estimate import estimate_for_relays
 from pillarbox.support.process.cpu_budget import CpuBudget
 from pillarbox_lab.proxy import FaultProxy
 from services.waiting import wait_until
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.relay.failures import key_in_partition
 from tests.support.relay.outbox_forms import OutboxForm
 from tests.support.relay.outbox_forms import form as form

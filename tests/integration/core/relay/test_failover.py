@@ -14,7 +14,6 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from pillarbox import Event, Outbox, install
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.schema import outbox_metadata
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox_lab.proxy import FaultProxy
@@ -22,6 +21,7 @@ from services.own_mysql import own_mysql
 from services.own_postgres import own_postgres
 from services.process import ServiceError
 from services.waiting import wait_until
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.relay.running import running_relay
 
 pytestmark = [pytest.mark.services, pytest.mark.timeout(180)]

@@ -9,9 +9,9 @@ from sqlalchemy import Connection, Engine, text
 from sqlalchemy.exc import DBAPIError
 
 from pillarbox import Event, Outbox, install
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.connections.engines import create_own_engine
 from services.waiting import wait_until
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.relay.running import running_relay
 
 pytestmark = pytest.mark.parametrize("database_name", ["postgres", "mysql57", "mariadb", "sqlite"], indirect=True)

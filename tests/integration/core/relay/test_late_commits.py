@@ -5,11 +5,11 @@ from contextlib import contextmanager
 
 import pytest
 
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.relay import Relay, housekeeping
 from pillarbox.core.relay.watermark import TRANSACTION_LIST_DELAY, WatermarkTracker
 from pillarbox.events.partitions import hash_of, partition_of
 from services.waiting import wait_until
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.relay.prepared_transactions import add, prepared_transaction
 from tests.support.relay.process_harness import RelayHarness
 from tests.support.relay.running import find_delivery_problems, out_of_order, running_relay

@@ -11,7 +11,6 @@ import pytest
 from sqlalchemy import Engine
 from sqlalchemy import event as sqlalchemy_event
 
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Rejected
 from pillarbox.core.outbox.sql import insert
 from pillarbox.core.relay.runner import RelayRunner
@@ -20,6 +19,7 @@ from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox_lab.conformance.store_harness import event
 from services.waiting import wait_until
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.relay.process_harness import RelayHarness
 from tests.support.relay.running import find_delivery_problems, running_relay, settings
 

@@ -15,7 +15,6 @@ from sqlalchemy import Engine, create_engine
 from sqlalchemy.exc import DBAPIError
 
 from pillarbox import Event, Outbox
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.inbox import deduplication_sql as inbox
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.watermark import WatermarkTracker
@@ -27,6 +26,7 @@ from services.own_mysql import OwnMySQL, own_mysql
 from services.process import ServiceError
 from services.versions import get_version
 from services.waiting import wait_until
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.cli.fixtures import inline as inline
 from tests.support.cli.processes import Inline
 from tests.support.databases.revisions import add_next_revision

@@ -10,7 +10,6 @@ import pytest
 from sqlalchemy import Connection, Engine, NullPool, create_engine, event, text
 
 from pillarbox import Event, Outbox, Relay, RelaySettings, install, relay_for
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.relay.pacing import Pacing
 from pillarbox.core.relay.sql.wakeup import create_detector
 from pillarbox.core.relay.store import Span
@@ -19,6 +18,7 @@ from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.notify import NOTIFY_SQL
 from pillarbox.errors import DatabaseUnavailableError
 from services.waiting import wait_until
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.deadlines import FOREVER
 from tests.support.ops.doctor import DoctorHarness
 from tests.support.outbox.sql_outbox import SqlOutbox

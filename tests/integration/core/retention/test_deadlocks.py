@@ -12,7 +12,6 @@ from contextlib import contextmanager
 import pytest
 from sqlalchemy import Engine, create_engine
 
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.outbox.sql import insert
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
@@ -22,6 +21,7 @@ from pillarbox.events.destination import Topic
 from pillarbox.support.config.models import RetentionConfig
 from pillarbox_lab.conformance.store_harness import event
 from services.waiting import wait_until
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.outbox.event_specs import event_ids, receipt_ids
 from tests.support.outbox.sql_outbox import SqlOutbox
 from tests.support.relay_intervals import settings_with_intervals

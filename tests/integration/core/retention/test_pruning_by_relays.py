@@ -6,11 +6,11 @@ from contextlib import contextmanager
 import pytest
 
 from pillarbox import Pillarbox, Relay, relay_for
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.dashboard import audit
 from pillarbox.ops.status.monitor import Monitor
 from services.waiting import wait_until
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.ops.repairs import TOMORROW, add, statuses
 from tests.support.outbox.sql_outbox import SUBTRACT_SECONDS, SqlOutbox
 

@@ -13,7 +13,6 @@ from sqlalchemy import Engine, event, inspect, text
 from sqlalchemy.exc import DBAPIError
 
 from pillarbox import Outbox
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import create_own_engine
@@ -26,6 +25,7 @@ from pillarbox.errors import MigrationLockedError, SchemaMismatchError
 from pillarbox.events.event import Event
 from pillarbox.events.partitions import hash_of
 from pillarbox.ops.queries.facts import count_deliveries
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.databases import table_comparison as comparison
 from tests.support.databases.migrations import MINUTE_AGO, columns, execute, insert_ready_event, on_databases, scalar
 from tests.support.databases.revisions import ADDED_COLUMNS, CURRENT, NEXT, add_next_revision, add_revisions, run_script

@@ -25,7 +25,6 @@ from pillarbox import (
     SchemaRegistry,
     relay_for,
 )
-from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.core.consumer.handlers.decoding import decode_payload
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.errors import SchemaLookupError
@@ -33,6 +32,7 @@ from pillarbox.events.schemas import lookups
 from pillarbox_lab.proxy import FaultProxy
 from services.access import bootstrap_of
 from services.waiting import wait_until
+from tests.support.brokers.memory_source import MemoryBroker
 from tests.support.cli.shop import Shop
 from tests.support.deadlines import FOREVER
 from tests.support.outbox.encoding import encode
@@ -54,13 +54,15 @@ LONG_TIMEOUT = {"timeout": 60}
 
 @pytest.fixture
 def shop(sqlite_url: str) -> Shop:
-    return Shop.create(sqlite_url, "memory:")
+    return Shop.create(sqlite_url, "database")
 
 
 def create_consumer(database: Any, broker: Any, *sources: str, retry: RetryPolicy = RetryPolicy()) -> Consumer:
     settings, failures = ConsumerSettings(workers=2), FailurePolicy(retry=retry)
     name = f"c-{uuid4().hex}"
-    return Consumer(name, database=database, broker=broker, sources=sources, settings=settings, failures=failures)
+    return Consumer(
+        name, database=database, broker=broker.resolved, sources=sources, settings=settings, failures=failures
+    )
 
 
 def resolve_avro(url: str) -> Any:

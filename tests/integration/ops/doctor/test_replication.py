@@ -11,7 +11,6 @@ import pytest
 from sqlalchemy import NullPool, create_engine, make_url
 
 from pillarbox import Event, Outbox
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.ops.doctor.sql import server
 from pillarbox_lab.proxy import FaultProxy
 from services.layout import Layout
@@ -19,6 +18,7 @@ from services.mysql import MySQL, mariadb, mysql
 from services.own_mysql import OwnMySQL, get_reset_statement, own_mysql
 from services.own_postgres import own_postgres
 from services.waiting import wait_until
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.ops.doctor import DoctorHarness
 from tests.support.paths import ROOT
 from tests.support.relay.running import running_relay

@@ -7,12 +7,12 @@ import pytest
 from sqlalchemy import create_engine
 
 from pillarbox import CancelResult, Outbox
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.retention.pruner import Pruner
 from pillarbox.errors import InvalidEventIdError, UnsupportedWithDebeziumError
 from pillarbox.ops.status.monitor import Monitor
 from pillarbox.support.config.models import RetentionConfig
 from services.waiting import wait_until
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.ops.repairs import TOMORROW, add, arrived, relay, statuses
 from tests.support.outbox.sql_outbox import SqlOutbox
 

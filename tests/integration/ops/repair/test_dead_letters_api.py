@@ -18,8 +18,8 @@ from pillarbox import (
     relay_for,
 )
 from pillarbox.brokers import Rejected
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.errors import ConfigError, DatabaseError, OperationError
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.cli.fixtures import inline as inline
 from tests.support.cli.processes import Inline
 from tests.support.consumer.deployments import make_engine

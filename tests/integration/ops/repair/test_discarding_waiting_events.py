@@ -9,9 +9,9 @@ from sqlalchemy import Engine, create_engine
 
 from pillarbox import Event, Outbox, install, relay_for
 from pillarbox.brokers import Unavailable
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.ops.repair import actions
 from services.waiting import wait_until
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.cli.fixtures import inline as inline
 from tests.support.cli.processes import Inline
 from tests.support.outbox.state_query import DELIVERIES

@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.relay.repair import redirect
 from pillarbox.core.relay.repair.redirect import Redirect
 from pillarbox.core.relay.store import EVERY_KEY
@@ -23,6 +22,7 @@ from pillarbox_lab.conformance.store_harness import (
     park,
 )
 from services.waiting import wait_until
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.ops.repairs import TOMORROW, add, arrived, reject_misspelled, relay, statuses
 from tests.support.outbox.races import before_statement
 from tests.support.outbox.sql_outbox import SqlOutbox

@@ -6,7 +6,6 @@ import pytest
 from sqlalchemy import Engine, create_engine
 from sqlalchemy import event as sqlalchemy_event
 
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.outbox.sql import insert
 from pillarbox.core.relay import RelaySettings
 from pillarbox.core.relay.runner import RelayRunner
@@ -14,6 +13,7 @@ from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox_lab.conformance.store_harness import ManualRelay, event, hold_on, park
 from services.access import DATABASES
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.deadlines import FOREVER
 from tests.support.outbox.sql_outbox import SqlOutbox
 

@@ -9,10 +9,10 @@ from celery import Celery
 from sqlalchemy.orm import sessionmaker
 
 from pillarbox import Consumer, Received, install, relay_for, sqlite_engine
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.effects import Effects
 from pillarbox.errors import InvalidHandlerError
 from pillarbox.frameworks import celery, dramatiq, faststream
+from tests.support.brokers.memory_publisher import MemoryPublisher
 
 if TYPE_CHECKING:
     from decimal import Decimal  # noqa: TC004

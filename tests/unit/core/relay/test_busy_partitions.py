@@ -5,7 +5,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Outcome, Rejected
 from pillarbox.core.relay import RelaySettings, housekeeping
 from pillarbox.core.relay.runner import RelayRunner
@@ -16,6 +15,7 @@ from pillarbox.support.config.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 from services.waiting import wait_until
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.deadlines import FOREVER
 from tests.support.fake_clock import FakeClock
 from tests.support.relay.in_memory import message, running

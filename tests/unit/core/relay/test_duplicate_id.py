@@ -6,12 +6,12 @@ import threading
 
 import pytest
 
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.relay.leases import DuplicateIdDetector
 from pillarbox.core.relay.store import Members, PartitionState
 from pillarbox.errors import DuplicateRelayIdError
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from services.waiting import wait_until
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.relay.in_memory import make_relay
 
 LEASE = 60.0

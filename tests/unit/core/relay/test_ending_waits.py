@@ -7,7 +7,6 @@ from dataclasses import replace
 
 import pytest
 
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Outcome, Rejected, Unknown
 from pillarbox.core.relay import outages, retries
 from pillarbox.core.relay.runner import RelayRunner
@@ -16,6 +15,7 @@ from pillarbox.events.message import Message
 from pillarbox.events.partitions import PARTITIONS
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.deadlines import FOREVER
 from tests.support.relay.in_memory import make_relay, message, messages
 from tests.support.relay.outbox_forms import TASK_QUEUE, OutboxForm

@@ -13,7 +13,6 @@ from unittest.mock import patch
 
 import pytest
 
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.ordering import publish_one_by_one
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown
 from pillarbox.core.relay import RelaySettings, outages, retries
@@ -23,6 +22,7 @@ from pillarbox.events.message import Message
 from pillarbox.support.config.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.fake_clock import FakeClock
 from tests.support.relay.failures import message
 

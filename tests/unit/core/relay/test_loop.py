@@ -7,7 +7,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Unavailable
 from pillarbox.core.relay.run_state import RunState
 from pillarbox.core.relay.runner import RelayRunner
@@ -19,6 +18,7 @@ from pillarbox.events.message import Message
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 from services.waiting import wait_until
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.deadlines import FOREVER
 from tests.support.fake_clock import FakeClock
 from tests.support.instances import record_instances

@@ -5,13 +5,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Outcome, Unavailable
 from pillarbox.core.relay import outages, routed_broker
 from pillarbox.errors import AccessDeniedError, BrokerError, BrokerUnavailableError
 from pillarbox.events.message import Message
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from services.waiting import wait_until
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.deadlines import FOREVER
 from tests.support.relay.in_memory import make_relay, message, messages, running
 from tests.support.relay.outbox_forms import TASK_QUEUE, OutboxForm

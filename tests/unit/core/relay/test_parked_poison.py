@@ -11,7 +11,6 @@ from datetime import UTC, datetime
 
 import pytest
 
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Outcome, Rejected
 from pillarbox.core.relay import crash_recovery
 from pillarbox.core.relay.runner import RelayRunner
@@ -20,6 +19,7 @@ from pillarbox.events.message import Message
 from pillarbox.support.config.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.relay.crash_recovery import SETTINGS, events_of_key, states
 
 SLOW_RETRY_SETTINGS = SETTINGS.model_copy(

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.core.consumer.handlers.handler_timeout import ThreadInterrupter
 from pillarbox.core.relay.run_state import RunState
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox_lab.memory_store.store import MemoryOutbox, MemoryStore
+from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.instances import record_instances
 
 

@@ -132,7 +132,7 @@ def test_every_setting_can_be_given_in_the_environment(tmp_path: Path) -> None:
     values = {"relay.retry.jitter": "false", "log.json_lines": "true", "log.level": "ERROR", "relay.id": "r1"}
     values |= {
         "database": "sqlite://",
-        "broker": "memory:",
+        "broker": "database",
         "relay.lease": "50",
         "relay.batch": "9",
         "relay.poll_max": "3",

@@ -13,13 +13,13 @@ from django.test import Client, TransactionTestCase, modify_settings, override_s
 from django.urls import path, set_script_prefix
 
 from pillarbox import Event, relay_for
-from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Rejected
 from pillarbox.db.schema import outbox_metadata
 from pillarbox.frameworks.django import clear_tables, conf, engines, outbox, register_admin
 from pillarbox.frameworks.django.admin import get_site
 from pillarbox.frameworks.django.checks import check_databases
 from pillarbox.frameworks.django.private_django import use_begin_mode
+from tests.support.brokers.memory_publisher import MemoryPublisher
 
 from .case_adding import column
 

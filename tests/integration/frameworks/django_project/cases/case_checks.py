@@ -33,12 +33,12 @@ class Checks(TestCase):
             ({"BROKER": "", "TASKS": ["shop"]}, 'PILLARBOX["BROKER"] is empty'),
             ({"BROKER": None, "TASKS": ["shop"]}, 'PILLARBOX["BROKER"] is empty'),
             ("amqp://", "not a dict"),
-            ({"broker": "memory:"}, "Did you mean BROKER?"),
+            ({"broker": "kafka://kafka"}, "Did you mean BROKER?"),
             ({"BROKER": "kafak://host"}, "pillarbox.PB-002"),
-            ({"BROKER": "memory:", "ROUTES": {"a": ""}}, "pillarbox.PB-014"),
-            ({"BROKER": "memory:", "DATABASES": "default"}, "Use a value of type list"),
-            ({"BROKER": "memory:", "DATABASES": ["main"]}, "no database 'main'"),
-            ({"BROKER": "memory:", "RELAY": {"leese": 5}}, "Did you mean `relay.lease`?"),
+            ({"BROKER": "kafka://kafka", "ROUTES": {"a": ""}}, "pillarbox.PB-014"),
+            ({"BROKER": "kafka://kafka", "DATABASES": "default"}, "Use a value of type list"),
+            ({"BROKER": "kafka://kafka", "DATABASES": ["main"]}, "no database 'main'"),
+            ({"BROKER": "kafka://kafka", "RELAY": {"leese": 5}}, "Did you mean `relay.lease`?"),
         ]:
             with override_settings(PILLARBOX=settings):
                 assert expected in check_output(), check_output()

@@ -1,4 +1,4 @@
-"""A fake publisher, for testing relays and application code without a broker."""
+"""A fake publisher, for testing relays without a broker."""
 
 from __future__ import annotations
 
@@ -52,19 +52,6 @@ class MemoryPublisher(Publisher):
         self.calls = 0
         self._offsets: Counter[str] = Counter()
         self._lock = threading.Lock()
-
-    @classmethod
-    def from_url(cls, url: str, *, timeout: float) -> MemoryPublisher:
-        """Create a publisher for the URL ``memory:``, which has no options.
-
-        Args:
-            url: Ignored.
-            timeout: Ignored.
-
-        Returns:
-            A new, empty publisher.
-        """
-        return cls()
 
     def open(self) -> None:
         """Do nothing, because there is no connection."""

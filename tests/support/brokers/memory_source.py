@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.brokers.registry import BrokerAdapter
+from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.errors import BrokerUnavailableError, SourceMissingError
 from pillarbox.events.message import Message, to_headers
 from pillarbox.support.process.health import HealthCause
@@ -23,9 +25,7 @@ class MemoryRecord(NamedTuple):
 
 
 class MemoryBroker:
-    """An in-memory broker for Pillarbox's own tests. Pass it as ``Consumer(broker=...)``.
-
-    It has no URL, so its consumers send no heartbeats, do not prune, and ignore ``pillarbox pause``.
+    """An in-memory broker. Pass its ``resolved`` as ``Consumer(broker=...)``.
 
     Each new consumer name starts at the beginning of a topic. Consumers with the same name share the topic's messages.
 
@@ -40,9 +40,11 @@ class MemoryBroker:
     """
 
     def __init__(self) -> None:
+        adapter = BrokerAdapter(source=lambda url, consumer, sources, **_: self.source(consumer, sources))
+        self.resolved = ResolvedBroker("memory", adapter, url="memory://")
         self.unavailable = False
         self.changed = threading.Condition(threading.RLock())
-        self._topics: dict[str, list[MemoryRecord]] = {}
+        self.topics: dict[str, list[MemoryRecord]] = {}
         self._groups: dict[tuple[str, str], _Group] = {}
 
     def declare(self, name: str) -> None:
@@ -52,7 +54,7 @@ class MemoryBroker:
             name: The topic name.
         """
         with self.changed:
-            self._topics.setdefault(name, [])
+            self.topics.setdefault(name, [])
 
     def publish(self, name: str, body: bytes, headers: Mapping[str, str], key: str | None = None) -> None:
         """Append a raw message to a topic.
@@ -65,7 +67,7 @@ class MemoryBroker:
         """
         with self.changed:
             self.declare(name)
-            self._topics[name].append(MemoryRecord(key, dict(headers), body))
+            self.topics[name].append(MemoryRecord(key, dict(headers), body))
             self.changed.notify_all()
 
     def send(self, message: Message) -> None:
@@ -86,7 +88,7 @@ class MemoryBroker:
             The records in order, or an empty list if the topic does not exist.
         """
         with self.changed:
-            return list(self._topics.get(name, ()))
+            return list(self.topics.get(name, ()))
 
     def unacknowledged(self, name: str, consumer: str) -> int:
         """Count the messages that a consumer has not acknowledged.
@@ -99,9 +101,9 @@ class MemoryBroker:
             The number of messages.
         """
         with self.changed:
-            return len(self.records(name)) - len(self._group(consumer, name).acknowledged)
+            return len(self.records(name)) - len(self.group(consumer, name).acknowledged)
 
-    def _group(self, consumer: str, name: str) -> _Group:
+    def group(self, consumer: str, name: str) -> _Group:
         return self._groups.setdefault((consumer, name), _Group())
 
     def source(self, consumer: str, sources: Sequence[str]) -> MemorySource:
@@ -150,11 +152,11 @@ class MemorySource:
     def open(self) -> None:
         self._check_available()
         for name in self._sources:
-            if name not in self._broker._topics:
+            if name not in self._broker.topics:
                 raise SourceMissingError(f"The topic {name!r} does not exist.")
 
             with self._broker.changed:
-                group = self._broker._group(self._consumer, name)
+                group = self._broker.group(self._consumer, name)
                 if name in self._at_latest and not group.has_started:
                     group.acknowledged.update(range(len(self._broker.records(name))))
                 group.has_started = True
@@ -174,14 +176,14 @@ class MemorySource:
         """Return True until the message is acknowledged or the source is closed."""
         topic, index = incoming.position
         with self._broker.changed:
-            return self._broker._group(self._consumer, topic).in_flight.get(index) is self
+            return self._broker.group(self._consumer, topic).in_flight.get(index) is self
 
     def acknowledge(self, done: Sequence[IncomingMessage]) -> None:
         self._check_available()
         with self._broker.changed:
             for incoming in filter(self.owns, done):
                 topic, index = incoming.position
-                group = self._broker._group(self._consumer, topic)
+                group = self._broker.group(self._consumer, topic)
                 del group.in_flight[index]
                 group.acknowledged.add(index)
 
@@ -189,7 +191,7 @@ class MemorySource:
         """Make the unacknowledged messages available for redelivery."""
         with self._broker.changed:
             for name in self._sources:
-                group = self._broker._group(self._consumer, name)
+                group = self._broker.group(self._consumer, name)
                 own_indexes = [index for index, source in group.in_flight.items() if source is self]
                 for index in own_indexes:
                     del group.in_flight[index]
@@ -199,7 +201,7 @@ class MemorySource:
     def _take_messages(self, limit: int) -> list[IncomingMessage]:
         messages: list[IncomingMessage] = []
         for name in self._sources:
-            group = self._broker._group(self._consumer, name)
+            group = self._broker.group(self._consumer, name)
             for index, (key, headers, body) in enumerate(self._broker.records(name)):
                 if len(messages) >= limit:
                     return messages
