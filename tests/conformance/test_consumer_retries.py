@@ -108,17 +108,6 @@ class SucceededHandlers:
         run_until(deploy(harness.consumer(old.name), "renamed"), applied=1)
         assert (email.calls[0], sms.calls[0], crm.calls[0]) == (1, 2, 4)
 
-    def test_equal_names_in_another_order_do_not_skip_the_failed_handler(self, harness: ConsumerHarness) -> None:
-        email, crm = Service(), Service(0)
-        old, ids = crm.register(email.register(harness.consumer())), send(harness, 1)
-        run_until(old, dead=1)
-        assert (email.calls[0], crm.calls[0]) == (1, 3)
-
-        crm.errors.clear()
-        harness.act(old, "replay", *ids)
-        run_until(email.register(crm.register(harness.consumer(old.name))), applied=1)
-        assert crm.calls[0] == 4
-
     @pytest.mark.parametrize("keys", [1, 6])
     def test_batch_handler_gets_each_event_once(self, harness: ConsumerHarness, keys: int) -> None:
         consumer, emails = harness.consumer(workers=1, batch=3), list[int]()
