@@ -7,6 +7,7 @@ ADAPTER = BrokerAdapter(
     publisher="pillarbox.brokers.nats.publisher:NatsPublisher.from_url",
     source="pillarbox.brokers.nats.source:NatsSource",
     topic_reader="pillarbox.brokers.nats.reader:NatsTopicReader",
+    history="pillarbox.brokers.nats.reader:read_history",
     subscriptions="pillarbox.brokers.nats.subscriptions:read_subscriptions",
     client_module="nats",
     requirement="pillarbox[nats]",

@@ -5,17 +5,19 @@ from __future__ import annotations
 from base64 import b64decode
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
 from datetime import datetime
 from typing import Final
 
-from nats.js.api import RetentionPolicy, StreamInfo
+from nats.js.api import RawStreamMsg, RetentionPolicy, StreamInfo
 
-from pillarbox.brokers.consuming import StoredRecord
+from pillarbox.brokers.consuming import IncomingMessage, StoredRecord
 from pillarbox.brokers.nats.headers import parse_header_block, unescape_headers
 from pillarbox.brokers.nats.jetstream import BlockingApi, JetStreamApi
 from pillarbox.errors import SourceMissingError
 from pillarbox.events.destination import Destination
 from pillarbox.events.ids import read_event_id
+from pillarbox.events.message import KEY
 
 _BATCH_SIZE: Final = 500
 
@@ -68,6 +70,20 @@ class NatsTopicReader:
 
         yield batch
 
+    def read_whole(self, topic: str, offsets: range) -> Iterator[IncomingMessage]:
+        """Read like `read`, and keep each message's key, headers and payload."""
+        stream = self._stream_info(topic).config.name
+        while offsets:
+            message = self._api.call(JetStreamApi.next_message, stream, topic, offsets.start)
+            if message is None or message.seq is None:
+                return
+
+            headers = _read_headers(message)
+            body = message.data or b""
+            origin = f"{stream}/{message.seq}"
+            yield IncomingMessage(topic, headers, body, headers.get(KEY), None, redelivered=True, origin=origin)
+            offsets = range(message.seq + 1, offsets.stop)
+
     def close(self) -> None:
         self._api.close()
 
@@ -85,7 +101,17 @@ class NatsTopicReader:
         if message is None or message.seq is None:
             return None
 
-        # ``message.headers`` does not preserve invalid UTF-8, so an event ID could differ from the consumer's.
-        headers = unescape_headers(parse_header_block(b64decode(message.hdrs or b"")))
+        headers = _read_headers(message)
         stored_at = message.time.timestamp() if message.time else None
         return StoredRecord(read_event_id(headers), partition=0, offset=message.seq, at=stored_at)
+
+
+def _read_headers(message: RawStreamMsg) -> dict[str, str]:
+    # ``message.headers`` does not preserve invalid UTF-8, so an event ID could differ from the consumer's.
+    return unescape_headers(parse_header_block(b64decode(message.hdrs or b"")))
+
+
+def read_history(url: str, source: str, since: datetime | None, *, timeout: float) -> Iterator[IncomingMessage]:
+    """Implement the ``history`` hook of `pillarbox.brokers.BrokerAdapter`."""
+    with closing(NatsTopicReader(url, timeout=timeout)) as reader:
+        yield from reader.read_whole(source, reader.offsets(source, since)[0])

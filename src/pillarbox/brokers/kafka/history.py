@@ -1,0 +1,22 @@
+"""Reads the records that Kafka still stores, for `pillarbox reprocess`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import closing
+from datetime import datetime
+from typing import Any
+
+from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.brokers.kafka.reader import KafkaTopicReader
+
+
+def read_history(
+    url: str, source: str, since: datetime | None, *, timeout: float, config: Mapping[str, Any] | None = None
+) -> Iterator[IncomingMessage]:
+    """Implement the ``history`` hook of `pillarbox.brokers.BrokerAdapter`."""
+    with closing(KafkaTopicReader(url, timeout=timeout, config=config)) as reader:
+        for batch in reader.read_whole(source, reader.offsets(source, since)):
+            for stored, key, headers, payload in batch:
+                origin = f"{stored.partition}/{stored.offset}"
+                yield IncomingMessage(source, dict(headers), payload, key, None, redelivered=True, origin=origin)
