@@ -70,7 +70,7 @@ def ddl(
     if since == revision:
         return f"{title}-- There is nothing to migrate.\n"
 
-    by_part = {part: scripts.list_statements(dialect, part, since, revision) for part in parts}
+    by_part = {part: scripts.list_statements(dialect, part, since, revision, convert=since > 0) for part in parts}
     statements = [statement for part in parts for statement in by_part[part]]
     if dialect is POSTGRES and since:
         statements = _lock_postgres_tables(statements) + _in_existing_schemas(by_part)

@@ -54,9 +54,9 @@ def check_revisions(since: int, revision: int) -> None:
         )
 
 
-def read_script(dialect: Dialect, part: Part | Literal["archive"], revision: int) -> list[str]:
+def read_script(dialect: Dialect, name: str, revision: int) -> list[str]:
     """Return the statements of a script, without comments and final semicolons."""
-    script = FOLDER / dialect.name / f"{revision:04d}_{part}.sql"
+    script = FOLDER / dialect.name / f"{revision:04d}_{name}.sql"
     if not script.exists():
         return []
 
@@ -64,10 +64,15 @@ def read_script(dialect: Dialect, part: Part | Literal["archive"], revision: int
     return [statement.strip().removesuffix(";") for statement in sql.strip().split(";\n\n")]
 
 
-def list_statements(dialect: Dialect, part: Part, since: int, revision: int) -> list[str]:
-    """Return the statements that apply and record each revision after ``since``, up to and including ``revision``."""
+def list_statements(dialect: Dialect, part: Part, since: int, revision: int, *, convert: bool = False) -> list[str]:
+    """Return the statements that apply and record each revision after ``since``, up to and including ``revision``.
+
+    With ``convert``, they also convert an earlier format (see `earlier_formats`).
+    """
     statements = []
     for number in range(since + 1, revision + 1):
+        if convert:
+            statements += read_script(dialect, f"{part}_earlier", number)
         statements += read_script(dialect, part, number)
         statements.append(_record_revision(REVISION_TABLES[part], number))
     return statements

@@ -24,7 +24,7 @@ from tests.support.databases.revisions import NEXT, add_revisions, read_index_ex
 from tests.support.outbox.shop import open_engine
 from tests.support.paths import ROOT
 
-CHECKSUMS = {1: "867b4dbc64e61d9d"}
+CHECKSUMS = {1: "867b4dbc64e61d9d", 2: "0"}
 """Add an entry for each new revision. Never change the entry of a released one."""
 
 RELEASED_REVISION = 1
@@ -42,6 +42,7 @@ def list_ignored_files() -> set[str]:
     """List the files in ``sql/`` that neither `install` nor `create_archive` reads."""
     revisions = range(1, scripts.latest_revision() + 1)
     names = ["0001_archive.sql", *(f"{number:04d}_{part}.sql" for number in revisions for part in scripts.PARTS)]
+    names += [f"0002_{part}_earlier.sql" for part in scripts.PARTS]
     used = {f"{dialect.name}/{name}" for dialect in (POSTGRES, MYSQL, SQLITE) for name in names}
     files = (path for path in scripts.FOLDER.rglob("*") if path.is_file() and path.name != ".DS_Store")
     return {path.relative_to(scripts.FOLDER).as_posix() for path in files} - used
@@ -84,7 +85,7 @@ def test_the_statements_of_a_revision_never_change() -> None:
     for revision in range(1, scripts.latest_revision() + 1):
         checksum = hashlib.sha256()
         for dialect in (POSTGRES, MYSQL, SQLITE):
-            for part in ("outbox", "inbox", "archive"):
+            for part in ("outbox", "inbox", "archive", "outbox_earlier", "inbox_earlier"):
                 checksum.update(";".join(scripts.read_script(dialect, part, revision)).encode())
         checksums[revision] = checksum.hexdigest()[:16]
     assert checksums == CHECKSUMS, "existing databases would not get this change, so put it in a new revision"
