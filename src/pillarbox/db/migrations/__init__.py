@@ -3,7 +3,7 @@
 Each migration is a SQL script, such as ``sql/postgresql/0002_outbox.sql``. MariaDB uses MySQL's scripts. The two parts,
 ``outbox`` and ``inbox``, share one sequence of revisions. Each part records its own progress, because the inbox may be
 in another database. A revision that does not change a part has no script for that part. A test rejects any file in
-``sql/`` that would never run.
+``sql/`` that would never run. `earlier_formats` explains the scripts ``0002_*_earlier.sql``.
 
 These rules apply to every script:
 
