@@ -10,7 +10,6 @@ from sqlalchemy.exc import DBAPIError
 
 from pillarbox.core.outbox.sql import insert
 from pillarbox.core.relay.sql.store import SqlStore
-from pillarbox.core.relay.watermark import HIDDEN_TRANSACTIONS
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.errors import DatabaseError
 from pillarbox_lab.conformance.store_harness import event
@@ -160,7 +159,6 @@ def test_list_that_shows_an_earlier_query_of_the_relay_is_not_trusted(outbox: Sq
 
 @pytest.mark.matrix("each_case_on_mysql_and_postgres")
 def test_failed_listing_is_not_mistaken_for_a_missing_privilege(outbox: SqlOutbox) -> None:
-    """Without the privilege, the watermark passes an open transaction after ``late_commit``."""
     if outbox.dialect == "postgresql":
         pytest.skip("only MySQL and MariaDB require a privilege")
     store = outbox.relay().store
@@ -177,7 +175,7 @@ def test_list_of_one_node_among_several_primaries_is_not_trusted(
         pytest.skip("PostgreSQL has only one primary")
     monkeypatch.setattr("pillarbox.core.relay.sql.mysql.is_multi_primary", lambda connection: True)
 
-    assert outbox.relay().store.open_transactions() == HIDDEN_TRANSACTIONS
+    assert outbox.relay().store.open_transactions() is None
 
 
 @pytest.mark.matrix("each_case_and_database")
