@@ -55,6 +55,7 @@ FIXED_OPTIONS: Final = {
     "acks": FixedOption(("all", "-1"), "lose events that not all in-sync replicas have stored"),
     "enable.idempotence": FixedOption(_TRUE, "let the client's retries duplicate and reorder events"),
     "enable.gapless.guarantee": FixedOption(_TRUE, "store an event after an earlier one has failed"),
+    "allow.auto.create.topics": FixedOption(_FALSE, "turn a misspelled destination into a topic that nobody reads"),
     "queuing.strategy": FixedOption(("fifo",), "reorder events"),
     "delivery.report.only.error": FixedOption(_FALSE, "hide Kafka's confirmations from the relay"),
     "transactional.id": FixedOption((), "stop the relay, which does not use Kafka's transactions"),
@@ -73,6 +74,7 @@ FIXED_CONSUMER_OPTIONS: Final = {
     "enable.auto.commit": FixedOption(_FALSE, _COMMITTED_TOO_EARLY, "Pillarbox commits the offsets itself."),
     "enable.auto.offset.store": FixedOption(_FALSE, _COMMITTED_TOO_EARLY, "Pillarbox commits the offsets itself."),
     "offset.store.method": FixedOption(("broker",), "hide the offsets from the group's other members"),
+    "check.crcs": FixedOption(_TRUE, "pass a damaged record to a handler"),
     "isolation.level": FixedOption(("read_committed",), "deliver the records of aborted transactions"),
 }
 

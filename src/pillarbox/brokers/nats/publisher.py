@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 import nats.errors
 from nats.aio.msg import Msg
 
+from pillarbox.brokers.durability import NotDurableError
 from pillarbox.brokers.loop_thread import LoopThread, ThreadedPublisher
 from pillarbox.brokers.nats.connection import Connection, connect
 from pillarbox.brokers.nats.errors import (
@@ -23,6 +24,7 @@ from pillarbox.brokers.nats.errors import (
     too_large,
 )
 from pillarbox.brokers.nats.headers import encoded_size, publish_headers
+from pillarbox.brokers.nats.inspection import StreamGuard
 from pillarbox.brokers.nats.jetstream import JetStreamApi
 from pillarbox.brokers.nats.url import NatsUrl, parse_nats_url, publish_subject_error, subject_of
 from pillarbox.brokers.ordering import STOP_SENDING_FRACTION, QueuedBatch, QueuedMessage, SendQueue
@@ -76,6 +78,7 @@ class PublisherSession:
         self._connect_seconds = min(5.0, timeout / (2 * len(url.hosts)))
         self._queue = SendQueue()
         self._connection: Connection | None = None
+        self._guard: StreamGuard  # Each connection has its own.
         self._connect_lock = asyncio.Lock()
         self._reply_prefix = ""
         self._first_server_index = 0
@@ -161,6 +164,12 @@ class PublisherSession:
             self._fail_all(to_unavailable(error))  # otherwise every message would try to connect and time out
             return
 
+        try:
+            await self._guard.require_durable(message.destination, subject)
+        except PillarboxError as error:
+            await self._refuse(connection, queued, error)
+            return
+
         if queued.batch.outcomes[queued.position] is not None:
             return  # the batch expired while connecting
 
@@ -171,6 +180,27 @@ class PublisherSession:
             return
 
         await self._publish(connection, InFlightMessage(queued, subject, size), headers)
+
+    async def _refuse(self, connection: Connection, queued: QueuedMessage, error: PillarboxError) -> None:
+        """Fail a message whose stream is not durable, or has not reported its settings."""
+        destination = queued.message.destination
+        if isinstance(error, NotDurableError):
+            refusal = Rejected(error.message, scope="route", certain=True, cause="not-durable")
+            self._apply_outcome(queued, refusal)
+            return
+
+        try:
+            async with asyncio.timeout(self._timeout * 0.2):
+                await connection.flush()
+        except CLIENT_ERRORS as failure:
+            self._drop_connection(connection, f"no answer: {describe_error(failure)}")
+            self._fail_all(to_unavailable(error))
+            return
+
+        # The server answers, but not for this stream. Otherwise each of its messages would wait for the timeout.
+        for other in [queued, *self._queue.ready]:
+            if other.message.destination == destination:
+                self._queue.fail(other, no_leader(subject_of(other.message)))
 
     async def _publish(self, connection: Connection, sent: InFlightMessage, headers: dict[str, str]) -> None:
         self._last_reply_id += 1
@@ -213,17 +243,21 @@ class PublisherSession:
     def _complete(self, reply_id: int, outcome: Outcome) -> None:
         sent = self._pop_in_flight(reply_id)
         if sent is not None:
-            self._apply_outcome(sent, outcome)
+            self._apply_outcome(sent.queued, outcome)
 
-    def _apply_outcome(self, sent: InFlightMessage, outcome: Outcome) -> None:
+    def _apply_outcome(self, queued: QueuedMessage, outcome: Outcome) -> None:
+        if isinstance(outcome, Rejected) and outcome.cause in ("destination-missing", "not-durable"):
+            # An operator may create or correct the stream. The messages that are ready now use the old answer.
+            asyncio.get_running_loop().call_soon(self._guard.forget, queued.message.destination)
+
         if isinstance(outcome, Confirmed):
-            self._queue.confirm(sent.queued, outcome)
-        elif isinstance(outcome, Rejected) and outcome.scope == "route" and not sent.queued.message.routing_key:
+            self._queue.confirm(queued, outcome)
+        elif isinstance(outcome, Rejected) and outcome.scope == "route" and not queued.message.routing_key:
             # The rejection applies to every message with this subject. Because there is no routing key, the subject is
             # the destination's name, so the rejection counts for the whole destination.
-            self._queue.fail(sent.queued, replace(outcome, scope="destination", certain=True))
+            self._queue.fail(queued, replace(outcome, scope="destination", certain=True))
         else:
-            self._queue.fail(sent.queued, outcome)
+            self._queue.fail(queued, outcome)
 
         self._wake.set()
 
@@ -255,7 +289,7 @@ class PublisherSession:
         outcome = await self._explain_no_responders(subject)
         for sent in self._no_responders_by_subject.pop(subject, []):
             sent.queued.batch.responses += 1
-            self._apply_outcome(sent, outcome)
+            self._apply_outcome(sent.queued, outcome)
 
     async def _explain_no_responders(self, subject: str) -> Outcome:
         connection = self._connection
@@ -346,6 +380,7 @@ class PublisherSession:
 
             self._reply_prefix = f"{connection.new_inbox()}."
             await connection.subscribe(f"{self._reply_prefix}*", cb=self._on_response)
+            self._guard = StreamGuard(JetStreamApi(connection, min(2.0, self._timeout / 4)))
             self._connection = connection
             self._spawn(self._watch_connection(connection))
             return connection

@@ -22,7 +22,7 @@ from pillarbox.errors import InvalidUrlError
 from pillarbox.events.message import Message
 
 EXAMPLE: Final = "nats://user:password@host:4222"
-OPTIONS: Final = ("stream", "deduplicate", "tls", PASSWORD_FILE, *TLS_OPTIONS)
+OPTIONS: Final = ("stream", "deduplicate", "durable", "tls", PASSWORD_FILE, *TLS_OPTIONS)
 _INVALID_NAME_CHARACTERS: Final = frozenset(" \t\r\n.*>/\\")
 
 
@@ -38,6 +38,7 @@ class NatsUrl(NamedTuple):
         stream: The stream to publish to and read from. None means whichever stream has the subject.
         deduplicate: Whether to send the event ID as the message ID, so that the server discards duplicates. It is
             off by default, because the server also confirms and discards an event that an operator has requeued.
+        durable: False if the user has accepted streams that can lose acknowledged events.
         redacted: The URL without credentials and options, for errors and logs.
     """
 
@@ -49,6 +50,7 @@ class NatsUrl(NamedTuple):
     has_ca: bool
     stream: str | None
     deduplicate: bool
+    durable: bool
     redacted: str
 
     def __repr__(self) -> str:
@@ -106,6 +108,7 @@ def parse_nats_url(url: str) -> NatsUrl:
         has_ca="ca" in parts.options,
         stream=stream,
         deduplicate=parse_bool_option(parts, "deduplicate", default=False),
+        durable=parse_bool_option(parts, "durable", default=True),
         redacted=parts.redacted,
     )
 

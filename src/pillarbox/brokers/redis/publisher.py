@@ -15,6 +15,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from pillarbox.brokers.durability import require_no_risks
 from pillarbox.brokers.ordering import BlockedKeys, MessageBatch
 from pillarbox.brokers.publishing import (
     BrokerIdentity,
@@ -33,7 +34,7 @@ from pillarbox.brokers.redis.client import Command, RedisClient, find_error, is_
 from pillarbox.brokers.redis.durability import ServerSettings
 from pillarbox.brokers.redis.entries import Fields, encode_message
 from pillarbox.brokers.url import format_addresses
-from pillarbox.errors import BrokerError, BrokerMisconfiguredError
+from pillarbox.errors import BrokerError
 from pillarbox.events.message import Message
 
 
@@ -98,10 +99,7 @@ class RedisPublisher(Publisher):
         settings = settings or durability.read_settings(client, deadline)
         if problems := list(durability.find_problems(settings, client.url)):
             client.close()  # After a failover, a new connection may reach another server.
-            raise BrokerMisconfiguredError(
-                f"Pillarbox does not write to {client.name}: {'; '.join(problem.text for problem in problems)}.",
-                fix=" ".join(problem.fix for problem in problems),
-            )
+            require_no_risks(client.name, problems)
 
         # Wait for the earlier writes first. Otherwise, a missing replica or a stalled disk would let each attempt add
         # another unconfirmed copy of the batch, until the server's memory is full.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import threading
 import time
 from collections.abc import Iterator
@@ -22,6 +21,7 @@ from pillarbox.core.inbox.fetch_leases import LeaseOwner
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.connections.sharing import shared_pool
 from pillarbox.db.migrations.install import install
+from pillarbox.errors import InvalidConsumerError
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 from pillarbox_lab.proxy import FaultProxy
 from services.waiting import wait_until
@@ -99,7 +99,7 @@ def test_a_standby_process_is_ready_and_is_shown(broker: str, engine: Engine, re
 @pytest.mark.long
 @pytest.mark.parametrize("broker", ["rabbit", "nats"])
 def test_competing_processes_share_a_key_and_say_so(
-    broker: str, engine: Engine, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
+    broker: str, engine: Engine, request: pytest.FixtureRequest
 ) -> None:
     harness, both_running = ConsumerHarness(request.getfixturevalue(broker), engine), threading.Barrier(2)
     consumers = [harness.consumer("stock", competing=True, broker_options={"prefetch": 1}) for _ in range(2)]
@@ -107,24 +107,30 @@ def test_competing_processes_share_a_key_and_say_so(
     def handle(event: Received[Any]) -> None:
         both_running.wait(30)
 
-    with caplog.at_level(logging.INFO, "pillarbox.consumer"), ExitStack() as stack:
+    with ExitStack() as stack:
         for consumer in consumers:
             consumer.on("thing.happened", atomic=True)(handle)
             stack.enter_context(consumer.start())
         harness.send(harness.message(1), harness.message(2))
         wait_until(lambda: all(consumer.stats.applied == 1 for consumer in consumers))
         wait_until(lambda: "not in order: the consumer has competing=True" in run_command(harness, "status"))
-        assert "queue-unordered" not in run_command(harness, "status")
-    assert "out of order" in caplog.text
 
 
-def test_a_standard_sqs_queue_is_reported(sqs_url: str, engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_standard_sqs_queue_is_read_only_with_competing(sqs_url: str, engine: Engine) -> None:
     with closing(Sqs(sqs_url, fifo=False)) as sqs:
         harness = ConsumerHarness(sqs, engine)
-        with harness.recording_consumer().start():
-            assert "out of order: it is a standard SQS queue" in caplog.text
-            wait_until(lambda: "queue-unordered" in run_command(harness, "status"))
-            assert "is not in order" in run_command(harness, "doctor", "--only", "consumer-order", "--json")
+        harness.send(harness.message(1))
+        ordered = harness.recording_consumer()
+        with pytest.raises(InvalidConsumerError, match=r"standard SQS queue.*competing=True"), ordered.start():
+            pass
+        assert ordered.stats.applied == 0
+
+        competing = harness.recording_consumer(competing=True)
+        with competing.start():
+            wait_until(lambda: competing.stats.applied == 1)
+            wait_until(
+                lambda: "is not in order" in run_command(harness, "doctor", "--only", "consumer-order", "--json")
+            )
 
 
 def test_a_consumer_waits_for_another_client_of_its_queue(rabbit: Rabbit, engine: Engine) -> None:

@@ -117,7 +117,7 @@ def consumer_order(context: CheckContext) -> Iterator[Evidence]:
             yield failed(f"{subject}: {text}", "pillarbox runbook queue-discards  # then restart the consumer")
 
         if consumer.unordered_reason:
-            fix = "If order matters, remove competing=True. On SQS, use a FIFO queue."
+            fix = "If order matters, remove competing=True. On SQS, also use a FIFO queue."
             yield warned(f"{subject} is not in order: {consumer.unordered_reason}", fix)
         elif all(beat.report.problem for beat in consumer.running):
             yield unknown(f"{subject} is starting or has a problem", "pillarbox status")

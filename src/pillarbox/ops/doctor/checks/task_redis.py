@@ -35,7 +35,8 @@ def check_task_redis(context: CheckContext, application: TaskApplication) -> Ite
         yield context.failures.record(error).evidence
         return
 
-    evidence = [failed(f"{name}: {text}", fix) for text, fix in find_task_broker_problems(settings)]
+    report = warned if application.accepts_loss else failed
+    evidence = [report(f"{name}: {text}", fix) for text, fix in find_task_broker_problems(settings)]
     evidence += [warned(f"{name}: {text}", fix) for text, fix in find_task_broker_risks(settings)]
 
     values = {

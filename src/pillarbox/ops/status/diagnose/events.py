@@ -38,7 +38,13 @@ def check_destinations(facts: Facts) -> Iterator[Finding]:
         commands = [shell_quote("pillarbox", "failures", "list", "--destination", name)]
 
         # Kafka answers "not authorized" for a topic that does not exist, unless the user may use that name.
-        may_be_misspelled = cause not in ("too-few-replicas", "unroutable", "broker-unavailable", "no-broker")
+        may_be_misspelled = cause not in (
+            "too-few-replicas",
+            "not-durable",
+            "unroutable",
+            "broker-unavailable",
+            "no-broker",
+        )
         intended = find_intended(name, known) if may_be_misspelled else None
         if intended:
             advice = gettext(
@@ -131,6 +137,9 @@ def _describe_outage(name: str, cause: str) -> tuple[str, str]:
         case "no-broker":
             title = gettext("A relay has no broker for the events of {name!r}", name=name)
             return title, gettext("Set `broker` for every relay, and restart the relays.")
+        case "not-durable":
+            title = gettext("Destination {name!r} could lose what it confirms", name=name)
+            return title, gettext("Change the setting that the error names, or accept the risk as it describes.")
         case "too-few-replicas":
             title = gettext("Destination {name!r} has too few replicas", name=name)
             return title, gettext("Restart the brokers that are down.")

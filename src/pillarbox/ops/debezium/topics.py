@@ -1,0 +1,52 @@
+"""Checks the outbox's Kafka topics for `pillarbox debezium register`, because the connector would accept any topic."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import closing
+from typing import Final
+
+from confluent_kafka import KafkaException
+from sqlalchemy import Connection
+
+from pillarbox.brokers.kafka.client import KafkaClients
+from pillarbox.brokers.kafka.topics import TopicCache
+from pillarbox.brokers.kafka.url import parse_kafka_url
+from pillarbox.brokers.publishing import Unavailable
+from pillarbox.brokers.resolved import ResolvedBroker
+from pillarbox.db.raw_sql import fetch
+from pillarbox.errors import BrokerMisconfiguredError, BrokerUnavailableError
+from pillarbox.events.destination import is_kafka_topic
+
+_TIMEOUT: Final = 10.0
+
+_SELECT_DESTINATIONS: Final = """
+    SELECT destination FROM pillarbox_ready JOIN pillarbox_event USING (id)
+    UNION
+    SELECT destination FROM (SELECT id FROM pillarbox_receipt ORDER BY id DESC LIMIT 1000) r
+    JOIN pillarbox_event USING (id)
+"""
+
+
+def list_topics_in_use(connection: Connection) -> list[str]:
+    """Return the topics of the pending events, and of the newest events that were sent."""
+    return sorted(name for (name,) in fetch(connection, _SELECT_DESTINATIONS) if is_kafka_topic(name))
+
+
+def require_usable_topics(broker: ResolvedBroker, names: Collection[str]) -> None:
+    """Raise BrokerMisconfiguredError (PB-170) if a relay would refuse one of the topics."""
+    url = parse_kafka_url(broker.url, timeout=_TIMEOUT, config=broker.options.get("config") or {})
+    with closing(KafkaClients(url)) as clients:
+        topics = TopicCache(clients)
+        for name in names:
+            try:
+                failure = topics.fetch_state(name, _TIMEOUT).rejection or topics.check_durability(name)
+            except KafkaException as error:
+                failure = Unavailable(f"Kafka at {url.redacted} does not answer: {clients.reason(error)}")
+
+            if failure is not None:
+                error_class = BrokerUnavailableError if isinstance(failure, Unavailable) else BrokerMisconfiguredError
+                raise error_class(
+                    f"The connector was not registered: {failure.reason.rstrip('.')}.",
+                    fix=f"Run the command again when the topic {name!r} exists and is durable.",
+                )
