@@ -192,7 +192,7 @@ def sandbox(url: str, reservation: Reservation) -> Iterator[KafkaSandbox]:
         delete_journal(reservation.name)  # nothing was created, so delete the local record of the reserved name
         raise
 
-    settings = {MIN_IN_SYNC: "2"} if replicas == 3 else {}  # smaller clusters keep the broker's default
+    settings = {MIN_IN_SYNC: "2"} if replicas > 1 else {}  # otherwise the relay would refuse the topic
     try:
         create_topics(
             admin,
