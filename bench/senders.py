@@ -29,10 +29,10 @@ WARM_UP_EVENTS: Final = 2
 
 _BATCHING: Final = {"producer.override.linger.ms": "50", "producer.override.batch.size": "1000000"}
 DEBEZIUM: Final = {
-    "tuned": ConnectorOptions(tuned=True, outbox_is_idle=True),
+    "tuned": ConnectorOptions(tuned=True, expose_password=True, outbox_is_idle=True),
     # Batching drains a backlog faster but increases latency.
-    "batching": ConnectorOptions(tuned=True, overrides=_BATCHING, outbox_is_idle=True),
-    "untuned": ConnectorOptions(tuned=False, outbox_is_idle=True),
+    "batching": ConnectorOptions(tuned=True, overrides=_BATCHING, expose_password=True, outbox_is_idle=True),
+    "untuned": ConnectorOptions(tuned=False, expose_password=True, outbox_is_idle=True),
 }
 
 

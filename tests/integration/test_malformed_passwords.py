@@ -11,11 +11,12 @@ from pathlib import Path
 
 import pytest
 from celery import Celery, Signature
-from sqlalchemy import create_engine
+from sqlalchemy import create_engine, make_url
 
 from pillarbox import install, relay_for
 from pillarbox.brokers.tasks.discovery import load_applications
 from pillarbox.brokers.tasks.publisher import TaskPublisher
+from pillarbox.db.errors import parse_url
 from pillarbox.errors import InvalidUrlError, PillarboxError
 from pillarbox.frameworks.celery import delay
 from pillarbox.support.config import Config
@@ -80,6 +81,19 @@ def test_an_engines_errors_hide_a_password_option_with_an_at_sign(location: str)
         check_database_responds(Config(database=create_engine(url)))
 
     assert not find_leaks(f"postgresql+psycopg://{location}/shop?password={{}}", connect, ["Zq9a@Zq9b"])
+
+
+@pytest.mark.parametrize("location", ["127.0.0.1:1/shop", "127.0.0.1"])
+def test_an_engines_errors_hide_the_end_of_a_password_with_an_at_sign_and_a_slash(location: str) -> None:
+    engine = create_engine(f"postgresql+psycopg://app:Zq9a@127.0.0.1:1/Zq9b@{location}")
+
+    with pytest.raises(InvalidUrlError, match="%40") as refusal:
+        check_database_responds(Config(database=engine))
+    assert not PASSWORD_PARTS.search(str(refusal.value))
+
+
+def test_an_engine_may_select_a_server_of_vitess() -> None:
+    assert parse_url(make_url("mysql://app:secret@127.0.0.1:1/shop@primary")).database == "shop@primary"
 
 
 @pytest.mark.parametrize(

@@ -221,6 +221,23 @@ def test_mysql_drivers_refuse_a_server_without_tls(database_url: str) -> None:
         first_row_as_async_consumer(with_driver(database_url, "asyncmy", "ssl_check_hostname=false"))
 
 
+@pytest.mark.parametrize("database_name", ["mariadb"], indirect=True)
+def test_mysqlclient_refuses_a_server_without_tls(
+    database_url: str, mysqldb: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if get_version("mariadb") != "10.11":
+        pytest.skip("MariaDB 11 generates a certificate")
+
+    # Debian packages only version 1. With the same client library, version 2 accepts `ssl_mode` and ignores REQUIRED.
+    connect = mysqldb.connect
+    monkeypatch.setattr(mysqldb, "version_info", (2, 2, 7, "final", 0))
+    monkeypatch.setattr(mysqldb, "connect", lambda ssl_mode=None, **arguments: connect(**arguments))
+
+    with pytest.raises(exc.OperationalError, match="SSL is required"):
+        first_row(create_own_engine(with_driver(database_url, "mysqldb", "ssl_mode=REQUIRED")))
+    assert first_row(create_own_engine(with_driver(database_url, "mysqldb", "ssl_mode=PREFERRED")))
+
+
 @pytest.mark.parametrize(
     "arguments",
     [{"ssl": {"ssl-ca": "ca.pem"}}, {"ssl_disabled": True, "ssl_ca": "ca.pem"}, {"ssl": {"key": "client.key"}}],

@@ -49,7 +49,7 @@ class DebeziumHarness:
             if not lock and not is_mariadb(connection):
                 options += ("--set", "snapshot.locking.mode=none")
 
-        return self.debezium("register", "--set", "heartbeat.interval.ms=500", *options, code=code)
+        return self.debezium("register", "--expose-password", "--set", "heartbeat.interval.ms=500", *options, code=code)
 
     def problems(self) -> dict[str, str]:
         """Return the suggested fix for each problem, keyed by its cause.

@@ -107,7 +107,9 @@ class _Workers:
             **(_POSTGRES_OVERRIDES if self._cell.database.name == "postgres" else {}),
         }
         connect = self.connector.connect
-        options = ConnectorOptions(plugin=PLUGIN_CLASS in connect.plugins(), overrides=overrides, outbox_is_idle=True)
+        options = ConnectorOptions(
+            plugin=PLUGIN_CLASS in connect.plugins(), overrides=overrides, expose_password=True, outbox_is_idle=True
+        )
         manager = ConnectorManager(engine, connect, self.connector.name)
 
         # `register` cannot wait for the snapshot, because these workers store no offset while they run.

@@ -15,12 +15,14 @@ from http.client import HTTPException
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
-from urllib.parse import quote, unquote, urlsplit
+from urllib.parse import quote, urlsplit
 from zipfile import ZipFile
 
 from pillarbox.brokers.url import (
+    PASSWORD_FILE,
     TLS_OPTIONS,
     add_proxy_advice,
+    load_password,
     load_tls_context,
     open_url,
     parse_broker_url,
@@ -67,8 +69,8 @@ class ConnectClient:
     Requests raise KafkaConnectUnavailableError (PB-112), or ConnectorFailedError (PB-113) with the server's message.
 
     Args:
-        url: ``http[s]://[user:password@]host:port``. Like a broker URL, an https URL accepts the options ``ca``,
-            ``cert``, ``key`` and ``verify``.
+        url: ``http[s]://[user:password@]host:port``. Like a broker URL, it accepts ``password_file``, and with
+            https ``ca``, ``cert``, ``key`` and ``verify``.
 
     Raises:
         InvalidUrlError: The URL is malformed (PB-002).
@@ -86,15 +88,16 @@ class ConnectClient:
             ) from error
 
         options = parse_broker_url(url, example="http://host:8083", default_port=8083)
-        refuse_unknown_options(options, TLS_OPTIONS)
+        refuse_unknown_options(options, (*TLS_OPTIONS, PASSWORD_FILE))
         if parts.scheme == "http":
             refuse_tls_options(options, fix="Use https://, or remove the option.")
 
         self._tls = load_tls_context(options).current() if parts.scheme == "https" else None
         self._base_url = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path.rstrip('/')}"
         self._credentials: bytes | None = None
-        if parts.username:
-            self._credentials = unquote(f"{parts.username}:{parts.password or ''}").encode()
+        password = load_password(options).current()
+        if options.user:
+            self._credentials = f"{options.user}:{password or ''}".encode()
 
     def is_ready(self) -> bool:
         """Return True if the worker has joined its group and accepts requests. This requires Kafka 3.9 or newer."""
@@ -123,7 +126,7 @@ class ConnectClient:
         if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
             raise KafkaConnectUnavailableError(
                 f"{self.redacted_url} rejected the credentials (HTTP {status}).",
-                fix="Use the form http://user:password@host:8083.",
+                fix="Use http://user@host:8083?password_file=FILE, or put the URL and password in PILLARBOX_CONNECT.",
             )
 
         try:

@@ -157,7 +157,13 @@ def test_a_transaction_that_is_open_during_the_switch_cannot_give_debezium_a_sch
     monkeypatch.setattr(manager, "use_connector", switch_during_the_transaction)
     with ThreadPoolExecutor(1) as pool:
         result = harness.run(
-            "debezium", "register", "--connect", harness.connect, "--set", "snapshot.locking.mode=none"
+            "debezium",
+            "register",
+            "--expose-password",
+            "--connect",
+            harness.connect,
+            "--set",
+            "snapshot.locking.mode=none",
         )
         writers[0].result()
     application.dispose()

@@ -58,7 +58,8 @@ def publishing_outbox(
             with connector_manager(engine, connect, kafka) as manager:
                 customized = source == "debezium"
                 manager.register(
-                    ResolvedBroker.of(kafka), ConnectorOptions(tuned=customized, plugin=customized, outbox_is_idle=True)
+                    ResolvedBroker.of(kafka),
+                    ConnectorOptions(tuned=customized, plugin=customized, expose_password=True, outbox_is_idle=True),
                 )
                 yield engine
         else:

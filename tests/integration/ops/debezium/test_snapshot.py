@@ -32,7 +32,7 @@ BLOCKS_WRITES = "blocks all writes"
 
 def start_register(cli: Cli, harness: DebeziumHarness, *options: str) -> AbstractContextManager[Started]:
     servers = ("--database", harness.url, "--broker", harness.kafka, "--connect", harness.connect)
-    return cli.started("debezium", "register", *servers, *options)
+    return cli.started("debezium", "register", "--expose-password", *servers, *options)
 
 
 def find_sessions(harness: DebeziumHarness, condition: str) -> list[int]:
