@@ -35,7 +35,7 @@ class Billing:
         self.consumer = Consumer(
             self.name, database=engine, broker=self.broker.resolved, sources=["orders"], failures=failures
         )
-        self.effects = Effects(self.name, engine)
+        self.effects = self.consumer.effects
 
     def charge(self, key: str) -> str:
         if key not in self.charges:
@@ -90,7 +90,7 @@ def test_each_charge_gets_its_row_whatever_exception_arrives(engine: Engine) -> 
 
 @on_drivers("postgres-asyncpg", "mysql-asyncmy", fixture="async_engine")
 def test_a_call_that_an_async_handler_cancels_is_retried(async_engine: AsyncEngine, reader: Engine) -> None:
-    billing, effects = Billing(async_engine), Effects("another name", async_engine)
+    billing = Billing(async_engine)
 
     async def pay(event: Received[dict[str, str]], session: AsyncSession) -> None:
         async def charge(key: str) -> None:
@@ -102,7 +102,7 @@ def test_a_call_that_an_async_handler_cancels_is_retried(async_engine: AsyncEngi
         if event.payload["case"] == "invalid":
             raise ValueError("no call")
         async with asyncio.timeout(None) as timeout, asyncio.TaskGroup() as tasks:
-            tasks.create_task(effects.call_async(event, "charge", charge, in_doubt=SAME_KEY))
+            tasks.create_task(billing.effects.call_async("own-id", "charge", charge, in_doubt=SAME_KEY))
         session.add(Order(name=billing.name))
 
     assert billing.run(pay, "valid", "invalid") == {"applied": 1, "dropped": 1}

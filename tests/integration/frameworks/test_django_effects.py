@@ -72,12 +72,13 @@ FIFTEEN_PAYMENTS = """
 import threading
 from django.db import connection
 from pillarbox.core.consumer.transactions import connection_pool
-from pillarbox.frameworks.django import Consumer, effects_for
+from pillarbox.frameworks.django import Consumer
 from shop.models import Order
 from shop.orders import place_order
 
 connection_pool.OVERFLOW_WAIT_SECONDS = connection_pool.SLOW_CONNECT_SECONDS = 3600
-billing, effects = Consumer("billing", sources=["orders"]), effects_for("billing")
+billing = Consumer("billing", sources=["orders"])
+effects = billing.effects
 barrier = threading.Barrier(15, action=billing.stop)
 
 @billing.on("order.placed", atomic=False)

@@ -18,6 +18,8 @@ from pillarbox.support import test_mode
 def effects_for(consumer: str, using: conf.Using = None) -> Effects:
     """Record a consumer's external effects, such as payments, in one of the project's databases.
 
+    Use this outside a consumer, or for a database other than the consumer's. Otherwise, use ``consumer.effects``.
+
     This does not connect yet, so you can call it at import time. In a test, the records go to the test database.
     A ``TestCase`` rolls them back, and so does a handler that fails in it. To test retries, or calls from
     other threads, use a ``TransactionTestCase``.
@@ -34,7 +36,7 @@ def effects_for(consumer: str, using: conf.Using = None) -> Effects:
         InvalidEventError: The name is empty or longer than 100 characters (PB-010).
 
     Example:
-        effects = effects_for("billing")
+        effects = effects_for("billing", using="effects")
 
         @billing.on(PaymentRequested)
         def pay(event: Received[PaymentRequested]) -> None:
