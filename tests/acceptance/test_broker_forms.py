@@ -42,7 +42,6 @@ FORMS = {
     "path of a url": "'{name}_brokers:url'",
     "beside celery": "brokers.url, tasks=brokers.celery",
 }
-PUBLISHER = "'{name}_brokers:publisher'"
 
 Command = Callable[..., Finished]
 
@@ -82,6 +81,10 @@ def test_asyncapi_has_the_bindings_of_the_broker(inline: Inline, form: str) -> N
 
 
 def test_debezium_refuses_to_replace_a_custom_publisher(inline: Inline, postgres_url: str) -> None:
-    run = write_application(inline, PUBLISHER, "kafka://127.0.0.1:1", postgres_url)
-    run("init")
-    run("debezium", "config").assert_stderr("PB-001", "publishes through MemoryPublisher")
+    (inline.folder / "custom_brokers.py").write_text(BROKERS.format(url=""))
+    inline.monkeypatch.syspath_prepend(inline.folder)
+    inline.run("init", "--database", postgres_url)
+
+    finished = inline.run("debezium", "config", "--database", postgres_url, "--broker", "custom_brokers:publisher")
+
+    finished.assert_stderr("PB-001", "publishes through MemoryPublisher")

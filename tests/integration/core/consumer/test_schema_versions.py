@@ -63,7 +63,7 @@ def assert_all_versions_are_upcast(database: str, broker: str, to: str | Destina
     with relay_for(database, broker).running() as relay:
         wait_until_published(relay, 1)
         seen: list[Received[OrderCreated]] = []
-        consumer = Consumer("stock", database=consumer_engine(database), broker=broker.resolved, sources=[source])
+        consumer = Consumer("stock", database=consumer_engine(database), broker=broker, sources=[source])
 
         @consumer.on(OrderCreated)
         def reserve(event: Received[OrderCreated]) -> None:

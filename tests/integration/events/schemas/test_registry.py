@@ -60,9 +60,7 @@ def shop(sqlite_url: str) -> Shop:
 def create_consumer(database: Any, broker: Any, *sources: str, retry: RetryPolicy = RetryPolicy()) -> Consumer:
     settings, failures = ConsumerSettings(workers=2), FailurePolicy(retry=retry)
     name = f"c-{uuid4().hex}"
-    return Consumer(
-        name, database=database, broker=broker.resolved, sources=sources, settings=settings, failures=failures
-    )
+    return Consumer(name, database=database, broker=broker, sources=sources, settings=settings, failures=failures)
 
 
 def resolve_avro(url: str) -> Any:
@@ -174,7 +172,7 @@ def test_an_outage_causes_ordinary_retries_in_order_while_other_keys_continue(
     for message in (encode(cls(1), key="a"), encode(2, type="json", key="a"), encode(3, type="json", key="b")):
         broker.send(message)
     consumer = create_consumer(
-        shop.database, broker, "orders", retry=RetryPolicy(base=0.1, cap=0.2, max_attempts=9_999)
+        shop.database, broker.resolved, "orders", retry=RetryPolicy(base=0.1, cap=0.2, max_attempts=9_999)
     )
     with FaultProxy("127.0.0.1", urlsplit(registry_url).port) as proxy:
         getattr(proxy, fault)()
@@ -207,7 +205,7 @@ def test_many_records_without_a_schema_do_not_stop_other_keys(
         body = b"\0" + (number % schema_ids).to_bytes(4, "big") + b"\2"
         broker.send(encode(body, type="order.created", key=str(number), content_type="application/avro"))
     broker.send(encode({}, type="json", key="other"))
-    consumer = create_consumer(shop.database, broker, "orders", retry=RetryPolicy(base=600, jitter=False))
+    consumer = create_consumer(shop.database, broker.resolved, "orders", retry=RetryPolicy(base=600, jitter=False))
     with small_registry() as server:
         if error is None:
             server.responding.clear()
@@ -231,7 +229,7 @@ def test_an_async_consumer_runs_other_handlers_while_it_waits_for_the_registry(
         server.requests.clear()
         server.responding.clear()
         engine = create_async_engine(shop.database.replace("sqlite:", "sqlite+aiosqlite:"))
-        consumer = create_consumer(engine, broker, "orders")
+        consumer = create_consumer(engine, broker.resolved, "orders")
 
         @consumer.on(declare_avro(SchemaRegistry(server.url, {"timeout": FOREVER})))
         @consumer.on("json")
