@@ -25,7 +25,9 @@ def prepare_database(engine: Engine, device_count: int) -> None:
 
 
 def prepare_topics(admin: AdminClient, name: str) -> None:
-    """Create the topics with the cluster's default replication factor."""
-    topics = [NewTopic(f"{name}.{topic}", partitions) for topic, partitions in PARTITIONS.items()]
+    """Create the topics with up to three replicas. On a cluster, two of them must confirm each event."""
+    replicas = min(3, len(admin.list_topics(timeout=30).brokers))
+    config = {"min.insync.replicas": str(min(2, replicas))}
+    topics = [NewTopic(f"{name}.{topic}", count, replicas, config=config) for topic, count in PARTITIONS.items()]
     for future in admin.create_topics(topics, operation_timeout=30).values():
         future.result(60)
