@@ -1,6 +1,5 @@
 """Inspection of a topic's replication: the replication factor, min.insync.replicas and the in-sync replicas."""
 
-import logging
 from collections.abc import Callable, Iterator
 from contextlib import closing
 
@@ -11,18 +10,12 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
 
 from pillarbox import Event, Outbox, install
-from pillarbox.brokers.kafka.publisher import KafkaPublisher
 from pillarbox.brokers.kafka.topics import TopicReplication, observe_topics
-from pillarbox.brokers.publishing import Confirmed
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Topic
 from pillarbox.wiring.relays import relay_for
-from pillarbox_lab.conformance.publisher_harness import message
 from services.access import bootstrap_of, create_topic, unique
-from services.waiting import wait_until
 from tests.support.servers.kafka_broker import KafkaBroker
-
-LOG = "pillarbox.brokers.kafka"
 
 
 @pytest.fixture
@@ -43,43 +36,23 @@ def test_replication_is_reported_for_each_topic(
     assert topics.keys() == {safe, weak, unreplicated_topic}
     assert (topics[safe].replication_factor, topics[safe].min_in_sync, topics[safe].fewest_in_sync) == (3, 2, 3)
     assert [set(topics[safe].in_sync[number]) for number in range(3)] == [{1, 2, 3}] * 3
-    assert topics[safe].warning() is None
+    assert not list(topics[safe].find_risks())
     assert (topics[weak].replication_factor, topics[weak].min_in_sync, topics[weak].acknowledged_by) == (3, 1, 1)
-    assert "alone would acknowledge" in (topics[weak].warning() or "")
     assert (topics[unreplicated_topic].replication_factor, topics[unreplicated_topic].acknowledged_by) == (1, 1)
-    assert "single replica" in (topics[unreplicated_topic].warning() or "")
 
 
-def test_publisher_warns_once_if_a_single_replica_can_acknowledge(
-    kafka_url: str, make_topic: Callable[..., str], caplog: pytest.LogCaptureFixture
+def test_relay_records_partition_and_offset_in_the_receipt(
+    kafka_url: str, make_topic: Callable[..., str], sqlite_url: str
 ) -> None:
-    safe, weak = make_topic(3), make_topic(3, min_insync_replicas="1")
-    with caplog.at_level(logging.INFO, LOG), closing(KafkaPublisher.from_url(kafka_url, timeout=10)) as publisher:
-        publisher.open()
-        for _ in range(3):
-            outcomes = publisher.publish([message(Topic(safe)), message(Topic(weak))])
-            assert all(isinstance(outcome, Confirmed) for outcome in outcomes)
-        wait_until(lambda: len([line for line in caplog.messages if "in sync now" in line]) == 2)
-    seen = {info.topic: info for info in observe_topics(kafka_url, [safe, weak])}
-    assert seen.keys() == {safe, weak}
-    warnings = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
-    assert warnings == [seen[weak].warning()]
-
-
-def test_relay_logs_the_warning_and_records_partition_and_offset_in_the_receipt(
-    kafka_url: str, make_topic: Callable[..., str], sqlite_url: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    weak, other = make_topic(3, min_insync_replicas="1"), make_topic(1)
+    orders, other = make_topic(3), make_topic(1)
     engine = create_engine(sqlite_url)
     install(engine)
     outbox = Outbox(bind=engine)
     with Session(engine) as session, session.begin():
         for number in range(30):
             event = Event({"n": number}, type="thing.happened", aggregate=("thing", number))
-            outbox.add(session, event, to=Topic(other if number % 3 == 0 else weak))
-    with caplog.at_level(logging.INFO, LOG):
-        relay_for(sqlite_url, kafka_url).run(until_empty=True)
-        wait_until(lambda: "alone would acknowledge" in caplog.text)
+            outbox.add(session, event, to=Topic(other if number % 3 == 0 else orders))
+    relay_for(sqlite_url, kafka_url).run(until_empty=True)
     columns = "event_id, destination, broker_partition, broker_offset"
     with engine.connect() as connection:
         rows = connection.execute(
@@ -87,7 +60,7 @@ def test_relay_logs_the_warning_and_records_partition_and_offset_in_the_receipt(
         ).all()
     receipts = {(topic, partition, offset): event_id for event_id, topic, partition, offset in rows}
     assert len(receipts) == 30
-    assert receipts == ids_in(kafka_url, weak, other)
+    assert receipts == ids_in(kafka_url, orders, other)
     engine.dispose()
 
 
@@ -108,13 +81,13 @@ def test_PB_005_error_names_the_unreachable_cluster(proxied_kafka: KafkaBroker) 
     ("replicas", "needed", "acknowledged_by"),
     [(3, 2, 2), (3, 1, 1), (3, 5, 3), (2, 2, 2), (1, 2, 1), (1, None, 1), (3, None, None)],
 )
-def test_warning_is_given_unless_two_replicas_are_known_to_acknowledge(
+def test_a_topic_has_a_risk_if_one_replica_is_known_to_acknowledge_alone(
     replicas: int, needed: int | None, acknowledged_by: int | None
 ) -> None:
     brokers = tuple(range(replicas))
     seen = TopicReplication("t", {0: brokers}, {0: brokers[:1]}, needed)
     assert seen.acknowledged_by == acknowledged_by
-    assert (seen.warning() is None) == (acknowledged_by not in (1, None))
+    assert any(seen.find_risks()) == (acknowledged_by == 1)
 
 
 def ids_in(url: str, *topics: str) -> dict[tuple[str, int, int], str]:

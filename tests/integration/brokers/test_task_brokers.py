@@ -113,6 +113,15 @@ def test_on_redis_a_task_with_x_delay_needs_a_binding_even_if_its_exchange_is_un
         assert_rejected(publish(app, task), "route")
 
 
+def test_on_redis_a_task_for_a_queue_on_a_fanout_exchange_is_a_dead_letter(redis: OwnRedis) -> None:
+    with create_app(redis.url, task_queues=[Queue("celery", Exchange("all", "fanout")), Broadcast("news")]) as app:
+        outcome = publish(app, create_task(app))
+        assert publish(app, create_task(app, queue="news")) == Confirmed()
+
+    assert_rejected(outcome, "event")
+    assert outcome.certain
+
+
 def test_a_task_reaches_each_queue_that_its_exchange_routes_to(redis: OwnRedis) -> None:
     queues = [Queue(name, Exchange("tasks", "topic"), routing_key="bill") for name in ("audit", "billing")]
     with create_app(redis.url, task_queues=queues) as app:

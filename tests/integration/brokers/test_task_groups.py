@@ -19,6 +19,7 @@ from sqlalchemy import make_url
 from pillarbox import RelaySettings, relay_for
 from pillarbox.brokers import Confirmed, Message, Outcome, Rejected
 from pillarbox.brokers.tasks.celery import CeleryApplication
+from pillarbox.brokers.tasks.discovery import load_applications
 from pillarbox.brokers.tasks.publisher import Send, TaskPublisher
 from pillarbox.frameworks.celery import delay
 from pillarbox_lab.proxy import FaultProxy
@@ -215,9 +216,48 @@ def test_a_broker_that_closes_the_connection_on_each_task_delays_no_event(
                 wait_until(lambda count=count: len(harness.arrived) == count)
 
             wait_until(lambda: harness.states() == {"SENT": 3, "RETRY": 200})
+            assert relay.health().problems == ("the relay can send no task",)
 
     assert proxy.fatal_requests < 50, "the events have waited while the relay tried each task"
     assert harness.sql("SELECT * FROM pillarbox_parked WHERE attempts > 0") == []
+
+
+def test_a_relay_is_ready_again_once_it_has_sent_a_task(harness: OutboxHarness, redis: OwnRedis) -> None:
+    with closing(Proxy(redis.url, fatal=b"poison")) as proxy, create_app(proxy.url) as app:
+        relay = relay_for(harness.url, None, RelaySettings(**FAST_SETTINGS), tasks=app, retention=None)
+
+        def add(name: str) -> None:
+            with harness.app.begin() as connection:
+                delay(connection, app.signature(name))
+
+        with with_intervals(relay, due_interval=FOREVER).running():
+            add("poison")
+            wait_until(lambda: harness.states() == {"RETRY": 1})
+            wait_until(lambda: relay.health().ready)  # One task may be the cause itself.
+
+            add("poison")
+            add("poison")
+            wait_until(lambda: not relay.health().ready)
+
+            add("bill")
+            wait_until(lambda: relay.health().ready)
+
+
+def test_a_backlog_that_keeps_filling_redis_repeats_at_most_one_group(redis: OwnRedis) -> None:
+    with create_app(redis.url) as app:
+        waiting = create_tasks(app, 1_500)
+        (application,) = load_applications([app]).values()
+        arrived = 0
+        with closing(TaskPublisher(application, timeout=30)) as publisher:
+            publisher.open()
+            redis.client.config_set("maxmemory", redis.client.info("memory")["used_memory"] + 400_000)
+            for _ in range(100):
+                outcomes = publisher.publish(waiting)
+                waiting = [task for task, outcome in zip(waiting, outcomes, strict=True) if outcome != Confirmed()]
+                arrived += len(redis.client.rpop("celery", 1_000) or ())
+
+    assert not waiting
+    assert 1_500 <= arrived <= 1_600
 
 
 def test_a_fifo_group_on_sqs_keeps_its_order(harness: OutboxHarness, sqs_url: str) -> None:
@@ -285,8 +325,8 @@ def test_an_unroutable_task_does_not_repeat_the_others_of_a_headers_exchange(eac
 
 
 @pytest.mark.parametrize("option", ["no_declare", "passive", "no_declare of the queue"])
-def test_a_task_for_a_delaying_exchange_does_not_exempt_the_others_of_its_group(rabbitmq_url: str, option: str) -> None:
-    """A delayed task needs no queue yet. The test server has no delaying exchange, but Pillarbox cannot know that."""
+def test_a_task_for_a_delaying_exchange_is_refused_alone(rabbitmq_url: str, option: str) -> None:
+    """The test server has no delaying exchange, but Pillarbox cannot know that."""
     exchange = Exchange("amq.topic", "topic", no_declare=option == "no_declare", passive=option == "passive")
     queue = Queue("celery", exchange, routing_key="good")
     if option == "no_declare of the queue":
@@ -299,7 +339,8 @@ def test_a_task_for_a_delaying_exchange_does_not_exempt_the_others_of_its_group(
         options = [{"routing_key": "good"}, delayed, {"routing_key": "bad"}, delayed]
         outcomes = publish(app, [create_task(app, number, **chosen) for number, chosen in enumerate(options)])
 
-    assert list_confirmed(outcomes) == [0, 1, 3]
+    assert list_confirmed(outcomes) == [0]
+    assert [outcome.scope for outcome in outcomes[1:]] == ["event", "route", "event"]
 
 
 @on_each_broker

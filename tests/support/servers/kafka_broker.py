@@ -245,6 +245,7 @@ def _settings(broker: KafkaBroker) -> dict[str, object]:
         "transaction.state.log.num.partitions": 1,
         "transaction.state.log.replication.factor": 1,
         "transaction.state.log.min.isr": 1,
+        "auto.create.topics.enable": "true",  # Kafka's default
         "group.initial.rebalance.delay.ms": 3000,  # Kafka's default
     }
 

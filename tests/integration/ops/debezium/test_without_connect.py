@@ -2,7 +2,7 @@
 
 import itertools
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, nullcontext
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
@@ -11,10 +11,12 @@ import pytest
 from celery import Celery
 from confluent_kafka import Producer
 from dramatiq.brokers.stub import StubBroker
-from sqlalchemy import Connection, Engine, update
+from sqlalchemy import Connection, Engine, NullPool, create_engine, update
+from sqlalchemy.orm import Session
 
 from pillarbox import Event, Exchange, Outbox
 from pillarbox.brokers.kafka.reader import KafkaTopicReader
+from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.core.relay.repair.sql import requeue_deliveries
 from pillarbox.core.relay.sql.debezium import use_connector, use_relays
 from pillarbox.db.connections.engines import create_own_engine
@@ -23,10 +25,17 @@ from pillarbox.db.migrations.install import install
 from pillarbox.db.queries.deliveries import read_deliveries
 from pillarbox.db.queries.events import get_by_row_ids
 from pillarbox.db.schema import outbox_event
-from pillarbox.errors import InvalidEventError, PublisherMismatchError, UnsupportedWithDebeziumError
+from pillarbox.errors import (
+    BrokerMisconfiguredError,
+    InvalidEventError,
+    KafkaConnectUnavailableError,
+    PublisherMismatchError,
+    UnsupportedWithDebeziumError,
+)
 from pillarbox.frameworks.celery import delay
 from pillarbox.frameworks.dramatiq import configure, send
 from pillarbox.ops.debezium import manager
+from pillarbox.ops.debezium.connect import ConnectClient
 from pillarbox.ops.debezium.manager import locate_table
 from pillarbox.ops.debezium.receipts import (
     SkippedEvents,
@@ -36,6 +45,7 @@ from pillarbox.ops.debezium.receipts import (
     sample_overdue_events,
     write_receipts,
 )
+from pillarbox.ops.debezium.settings import ConnectorOptions
 from services.access import bootstrap_of
 from services.waiting import wait_until
 from tests.support.cli.processes import Inline
@@ -93,6 +103,43 @@ def test_a_running_application_is_refused_unsupported_features_until_the_switch_
     Transactions(engine).write(use_relays)
     with engine.begin() as connection:
         assert [len(add(connection)) for add in calls] == [1, 1, 2, 2]
+
+
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+def test_an_xa_transaction_is_refused_where_debezium_would_publish_it_before_its_commit(
+    engine: Engine, database_url: str
+) -> None:
+    application = create_engine(database_url, poolclass=NullPool)
+
+    def add_and_roll_back() -> None:
+        with Session(application, twophase=True) as session:
+            Outbox().add(session, EVENT, "a")
+            session.rollback()
+
+    add_and_roll_back()
+    switch_to_debezium(engine)
+    with pytest.raises(UnsupportedWithDebeziumError, match="XA") if engine.name == "mysql" else nullcontext():
+        add_and_roll_back()
+
+
+def test_register_refuses_missing_and_weak_topics(database_url: str, kafka_url: str, make_topic: MakeTopic) -> None:
+    weak = make_topic(1, min_insync_replicas="1")
+    with open_outbox_harness(database_url) as harness:
+        connector = manager.ConnectorManager(harness.engine, ConnectClient("http://127.0.0.1:9"))
+
+        def register(url: str) -> None:
+            connector.register(ResolvedBroker.of(url), ConnectorOptions(outbox_is_idle=True))
+
+        harness.add(to=weak)
+        harness.drain()  # The topic of a sent event counts too.
+        with pytest.raises(BrokerMisconfiguredError, match=r"min\.insync\.replicas=2"):
+            register(kafka_url)
+        with pytest.raises(KafkaConnectUnavailableError):  # This comes after the check of the topics.
+            register(f"{kafka_url}?durable=no")
+
+        harness.add(to=f"{weak}.misspelled")
+        with pytest.raises(BrokerMisconfiguredError, match=r"no topic .*misspelled"):
+            register(f"{kafka_url}?durable=no")
 
 
 @pytest.fixture
