@@ -188,7 +188,9 @@ class RecordingExecutor:
         assert sql.count("?") == len(parameters)
         self.statements.append((sql, len(parameters)))
         first = parameters[0] if isinstance(parameters[0], list) else parameters
-        return [(event_id, number) for number, event_id in enumerate(first)] if "event_id, id" in sql else [(41,)]
+        if "event_id, id" not in sql:
+            return [(41, "public")]
+        return [(event_id, number, "public") for number, event_id in enumerate(first)]
 
 
 def rows(count: int, size: int = 100) -> list[Row]:
@@ -205,13 +207,13 @@ def rows(count: int, size: int = 100) -> list[Row]:
 )
 def test_any_executor_can_run_the_writes(dialect: str, statements_for_one: int, statements_for_many: int) -> None:
     recorder = RecordingExecutor()
-    assert insert_with(recorder, dialect, rows(1)) == [41]
+    assert insert_with(recorder, dialect, rows(1)).row_ids == [41]
     assert len(recorder.statements) == statements_for_one
     recorder = RecordingExecutor()
     row_ids = [41, *range(499)] if dialect == "sqlite" else list(range(500))  # SQLite inserts the first event alone.
-    assert insert_with(recorder, dialect, rows(500)) == row_ids
+    assert insert_with(recorder, dialect, rows(500)).row_ids == row_ids
     assert len(recorder.statements) == statements_for_many
-    assert insert_with(recorder, dialect, []) == []
+    assert insert_with(recorder, dialect, []).row_ids == []
 
 
 def test_mysql_looks_up_a_row_id_that_the_driver_does_not_report() -> None:
@@ -222,7 +224,7 @@ def test_mysql_looks_up_a_row_id_that_the_driver_does_not_report() -> None:
         def fetch_all(self, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
             return [(event_id, 7) for event_id in parameters]
 
-    assert insert_with(WithoutRowIds(), "mysql", rows(1)) == [7]
+    assert insert_with(WithoutRowIds(), "mysql", rows(1)).row_ids == [7]
 
 
 def test_mysql_statements_fit_the_packet_limit_and_a_large_event_gets_its_own() -> None:

@@ -1,0 +1,403 @@
+"""A key's events follow the order of the changes to its row, whether ``add`` comes before or after the write.
+
+Each event's type is the value that its transaction gives to the row. So the last event must match the row.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+from sqlalchemy import Connection, Engine, NullPool, create_engine, event, text
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
+from sqlalchemy.orm import Session
+
+from pillarbox import AsyncOutbox, Event, Outbox, install
+from pillarbox.errors import EventOvertakenError
+from services.access import unique
+from tests.support.outbox.shop import ASYNC, Order, on_drivers
+
+pytestmark = [pytest.mark.services, pytest.mark.matrix("each_case_and_database")]
+
+SERVERS = ("postgres-psycopg", "mysql-pymysql", "mysql57-pymysql", "mariadb-pymysql")
+on_servers = on_drivers(*SERVERS)
+on_postgres = on_drivers("postgres-psycopg")
+
+outbox = Outbox()
+
+
+class Item:
+    """A row of the orders table, whose ID is the key of its events."""
+
+    def __init__(self, engine: Engine) -> None:
+        self.engine = engine
+        with Session(engine) as session, session.begin():
+            order = Order(name="new")
+            session.add(order)
+            session.flush()
+            self.id = order.id
+
+    def event(self, name: str, **options: Any) -> Event[Any]:
+        return Event({}, type=name, key=str(self.id), **options)
+
+    def add(self, target: Connection | Session, name: str, **options: Any) -> None:
+        outbox.add(target, self.event(name), **{"to": "orders", **options})
+
+    def update(self, target: Connection | Session, name: str) -> None:
+        target.execute(text("UPDATE orders SET name = :name WHERE id = :id"), {"name": name, "id": self.id})
+
+    def overtake(self) -> None:
+        with self.engine.begin() as connection:
+            self.update(connection, "other")
+            self.add(connection, "other")
+
+    def queued(self, table: str = "pillarbox_") -> list[str]:
+        """Return the type of each queued delivery in order, and check that no event or delivery lacks the other."""
+        sql = (
+            f"SELECT event_type FROM {table}event e JOIN {table}ready r ON r.id = e.id"
+            " WHERE event_key = :key ORDER BY e.id"
+        )
+        dangling = f"SELECT id FROM {table}ready WHERE id NOT IN (SELECT id FROM {table}event)"
+        orphans = (
+            f"SELECT id FROM {table}event"
+            f" WHERE id NOT IN (SELECT id FROM {table}ready UNION SELECT id FROM {table}parked)"
+        )
+        with self.engine.connect() as connection:
+            assert connection.scalars(text(f"{dangling} UNION {orphans}")).all() == []
+            return list(connection.scalars(text(sql), {"key": str(self.id)}))
+
+    def row_ids(self, connection: Connection) -> list[int]:
+        sql = "SELECT id FROM pillarbox_event WHERE event_key = :key ORDER BY id"
+        return list(connection.scalars(text(sql), {"key": str(self.id)}))
+
+
+@pytest.fixture
+def item(engine: Engine) -> Item:
+    return Item(engine)
+
+
+def execute(engine: Engine, *statements: str) -> None:
+    with engine.begin() as connection:
+        for statement in statements:
+            connection.execute(text(statement))
+
+
+def record_statements(connection: Connection) -> list[str]:
+    statements: list[str] = []
+    event.listen(connection, "before_cursor_execute", lambda *arguments: statements.append(arguments[2]))
+    return statements
+
+
+def change_then_add(session: Session, item: Item) -> None:
+    session.get_one(Order, item.id).name = "mine"
+    item.add(session, "mine")
+    item.overtake()
+
+
+def add_before_flush(session: Session, item: Item) -> None:
+    session.get_one(Order, item.id).name = "mine"
+    event.listen(session, "before_flush", lambda *_: (item.add(session, "mine"), item.overtake()), once=True)
+
+
+def add_then_update(session: Session, item: Item) -> None:
+    item.add(session, "mine")
+    item.overtake()
+    item.update(session, "mine")
+
+
+def add_then_update_in_savepoints(session: Session, item: Item) -> None:
+    with session.begin_nested():
+        item.add(session, "mine")
+
+    item.overtake()  # On MySQL, the rollback of an insert would make this wait.
+    with session.begin_nested() as savepoint:
+        item.add(session, "undone")
+        savepoint.rollback()
+    with session.begin_nested():
+        item.update(session, "mine")
+
+
+def add_and_roll_back_in_sql(session: Session, item: Item) -> None:
+    item.add(session, "mine")
+    item.overtake()
+    session.execute(text("SAVEPOINT unnoticed"))
+    item.add(session, "undone")
+    session.execute(text("ROLLBACK TO SAVEPOINT unnoticed"))
+    item.update(session, "mine")
+
+
+def add_with_a_past_due_time(session: Session, item: Item) -> None:
+    item.add(session, "mine", available_at=datetime.now(UTC) - timedelta(hours=1))
+    item.add(session, "scheduled", available_at=datetime.now(UTC) + timedelta(hours=1))
+    item.overtake()
+    item.update(session, "mine")
+
+
+@on_drivers(*SERVERS, "postgres-psycopg2", "mysql-mysqldb")
+@pytest.mark.parametrize(
+    "write",
+    [
+        change_then_add,
+        add_before_flush,
+        add_then_update,
+        add_then_update_in_savepoints,
+        add_and_roll_back_in_sql,
+        add_with_a_past_due_time,
+    ],
+)
+def test_an_overtaken_event_moves_behind_the_earlier_change(item: Item, write: Callable[[Session, Item], None]) -> None:
+    with Session(item.engine) as session, session.begin():
+        session.get(Order, item.id)  # On MySQL, the snapshot now hides the other event.
+        write(session, item)
+
+    assert item.queued() == ["other", "mine"]
+
+
+@on_drivers(*(name for name in ASYNC if "sqlite" not in name and "102" not in name), fixture="async_engine")
+def test_an_overtaken_event_of_an_async_session_moves(async_engine: AsyncEngine, reader: Engine) -> None:
+    item = Item(reader)
+
+    async def write() -> None:
+        async with AsyncSession(async_engine) as session, session.begin():
+            (await session.get_one(Order, item.id)).name = "mine"
+            await AsyncOutbox().add_all(session, [item.event("first"), item.event("mine")], to="orders")
+            item.overtake()
+
+    asyncio.run(write())
+    assert item.queued() == ["other", "first", "mine"]
+
+
+@on_servers
+def test_a_transactions_events_move_together_with_all_their_destinations(item: Item) -> None:
+    others = [Event({}, type="bulk", key=f"{item.id}.{number}") for number in range(250)]
+    with item.engine.connect() as connection:
+        outbox.add_all(connection, others, to="orders")
+        item.add(connection, "first", to=["orders", "audit"])
+        item.overtake()
+        item.update(connection, "mine")
+        item.add(connection, "mine")
+        statements = record_statements(connection)
+        connection.commit()
+
+        first_other = connection.scalar(text(f"SELECT MIN(id) FROM pillarbox_event WHERE event_key = '{item.id}.0'"))
+        assert first_other > item.row_ids(connection)[0]
+
+    assert item.queued() == ["other", "first", "first", "mine"]
+    assert len(statements) < 15
+
+
+@on_servers
+@pytest.mark.parametrize("isolation", ["READ COMMITTED", "REPEATABLE READ"])
+def test_an_event_moves_behind_that_of_a_transaction_that_only_locked_the_row(item: Item, isolation: str) -> None:
+    with item.engine.execution_options(isolation_level=isolation).begin() as connection:
+        item.row_ids(connection)
+        item.add(connection, "mine")
+        with item.engine.begin() as other:
+            other.execute(text(f"SELECT name FROM orders WHERE id = {item.id} FOR UPDATE"))
+            item.add(other, "snapshot")
+        item.update(connection, "mine")
+
+    assert item.queued() == ["snapshot", "mine"]
+
+
+@on_postgres
+def test_a_function_in_a_query_counts_as_a_write(item: Item) -> None:
+    body = f"UPDATE orders SET name = ''mine'' WHERE id = {item.id}"
+    execute(item.engine, f"CREATE FUNCTION rename_order() RETURNS void AS '{body}' LANGUAGE sql")
+    with item.engine.begin() as connection:
+        item.add(connection, "mine")
+        item.overtake()
+        connection.execute(text("SELECT rename_order()"))
+
+    assert item.queued() == ["other", "mine"]
+
+
+@on_servers
+def test_a_transaction_that_writes_first_runs_no_further_statement(item: Item) -> None:
+    with item.engine.connect() as connection:
+        item.update(connection, "mine")
+        item.add(connection, "first")
+        item.add(connection, "mine")
+        connection.execute(text("SELECT COUNT(*) FROM orders WHERE id IN (1, 2)"))
+        statements = record_statements(connection)
+        connection.commit()
+
+    assert statements == []
+
+
+@on_servers
+def test_events_that_nothing_has_overtaken_cost_one_query_and_keep_their_row_ids(item: Item) -> None:
+    item.overtake()  # This is an earlier event of the same key.
+    with item.engine.connect() as connection:
+        item.add(connection, "first")
+        item.add(connection, "mine")
+        item.update(connection, "mine")
+        row_ids = item.row_ids(connection)
+        statements = record_statements(connection)
+        connection.commit()
+
+        assert len(statements) == 1
+        assert item.row_ids(connection) == row_ids
+
+
+@on_servers
+def test_the_commit_does_not_wait_for_an_open_transaction_of_the_same_key(item: Item) -> None:
+    with item.engine.connect() as first, item.engine.connect() as second:
+        item.add(first, "first")
+        item.add(second, "second")
+        item.update(first, "first")
+        first.commit()
+        item.update(second, "second")
+        second.commit()
+
+    assert item.queued() == ["first", "second"]
+
+
+@on_servers
+@pytest.mark.parametrize("shared", ["row", "key", "nothing"])
+def test_concurrent_transactions_stay_in_order_and_do_not_deadlock(engine: Engine, shared: str) -> None:
+    items = [Item(engine) for _ in range(4)]
+    changes: list[str] = []
+
+    def write(thread: int) -> None:
+        keyed = items[thread if shared == "nothing" else 0]
+        changed = items[0 if shared == "row" else thread]
+        for number in range(25):
+            name = f"{thread}.{number}"
+            with engine.begin() as connection:
+                keyed.add(connection, name)
+                changed.update(connection, name)
+                changes.append(name)  # The transaction has the row's lock.
+
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(write, range(4)))
+
+    queued = [name for item in items for name in item.queued()]
+    assert sorted(queued) == sorted(changes)
+    assert shared != "row" or queued == changes
+
+
+@on_postgres
+def test_serializable_transactions_on_unrelated_rows_do_not_conflict(engine: Engine) -> None:
+    items = Item(engine), Item(engine)
+    serializable = engine.execution_options(isolation_level="SERIALIZABLE")
+    with serializable.connect() as first, serializable.connect() as second:
+        for item, connection in zip(items, (first, second), strict=True):
+            item.add(connection, "mine")
+            connection.execute(text("INSERT INTO orders (name) VALUES ('unrelated')"))
+
+        first.commit()
+        second.commit()
+
+    assert [item.queued() for item in items] == [["mine"], ["mine"]]
+
+
+@on_servers
+def test_an_event_moves_before_a_two_phase_commit(item: Item) -> None:
+    with item.engine.connect() as connection:
+        transaction = connection.begin_twophase()
+        item.add(connection, "mine")
+        item.overtake()
+        item.update(connection, "mine")
+        if connection.dialect.name != "postgresql":  # By default, PostgreSQL has no prepared transactions.
+            transaction.prepare()
+        transaction.commit()
+
+    assert item.queued() == ["other", "mine"]
+
+
+@on_servers
+def test_nothing_moves_under_debezium_which_follows_the_commits(item: Item) -> None:
+    execute(item.engine, "UPDATE pillarbox_meta SET mode = 'debezium'")
+    try:
+        with Session(item.engine) as session, session.begin():
+            add_then_update(session, item)
+    finally:
+        execute(item.engine, "UPDATE pillarbox_meta SET mode = 'polling'")
+
+    assert item.queued() == ["mine", "other"]
+
+
+@on_servers
+def test_an_event_moves_in_its_own_outbox_after_a_switch_of_the_schema(item: Item) -> None:
+    install(item.engine, table_prefix="shop_")
+    prefixed = Outbox(table_prefix="shop_")
+    is_postgres = item.engine.name == "postgresql"
+    with item.engine.connect() as connection:
+        prefixed.add(connection, item.event("mine"), to="orders")
+        with item.engine.begin() as other:
+            prefixed.add(other, item.event("other"), to="orders")
+
+        item.update(connection, "mine")
+        connection.execute(text("SET search_path TO pg_catalog" if is_postgres else "USE information_schema"))
+        connection.commit()
+        connection.invalidate()
+
+    assert item.queued("pillarbox_shop_") == ["other", "mine"]
+
+
+@on_postgres
+def test_an_event_that_the_driver_has_already_committed_does_not_move(item: Item) -> None:
+    with item.engine.begin() as connection:
+        item.add(connection, "mine")
+        connection.connection.commit()
+        item.overtake()
+        item.update(connection, "mine")
+
+    assert item.queued() == ["mine", "other"]
+
+
+@contextmanager
+def writer_that_only_inserts(admin: Engine) -> Iterator[Engine]:
+    name = unique("writer")
+    is_postgres = admin.name == "postgresql"
+    execute(
+        admin,
+        f"CREATE USER {name} {'PASSWORD' if is_postgres else 'IDENTIFIED BY'} 'x'",
+        f"GRANT SELECT, UPDATE ON orders TO {name}",
+        f"GRANT SELECT ON pillarbox_meta TO {name}",
+        *(f"GRANT SELECT, INSERT ON pillarbox_{table} TO {name}" for table in ("event", "ready", "parked")),
+        *([f"GRANT USAGE ON SEQUENCE pillarbox_event_id_seq TO {name}"] if is_postgres else []),
+    )
+    try:
+        yield create_engine(admin.url.set(username=name, password="x"), poolclass=NullPool)
+    finally:
+        execute(admin, *([f"DROP OWNED BY {name}"] if is_postgres else []), f"DROP USER {name}")
+
+
+@on_servers
+@pytest.mark.parametrize("isolation", ["READ COMMITTED", "REPEATABLE READ"])
+def test_a_writer_that_may_not_move_events_works_while_nothing_overtakes_it(item: Item, isolation: str) -> None:
+    unrelated = Item(item.engine)
+    item.overtake()
+    with writer_that_only_inserts(item.engine) as writer, writer.connect() as connection:
+        connection.execution_options(isolation_level=isolation)
+        item.add(connection, "mine")
+        unrelated.overtake()
+        item.update(connection, "mine")
+        connection.commit()
+
+    assert item.queued() == ["other", "mine"]
+
+
+@on_servers
+def test_a_writer_that_may_not_move_an_overtaken_event_is_refused_until_it_gets_the_grant(item: Item) -> None:
+    with writer_that_only_inserts(item.engine) as writer:
+        with pytest.raises(EventOvertakenError, match="PB-037") as refusal, Session(writer) as session, session.begin():
+            change_then_add(session, item)
+
+        assert item.queued() == ["other"]
+        with Session(item.engine) as session:
+            assert session.get_one(Order, item.id).name == "other"
+
+        grants = refusal.value.fix.partition("run: ")[2].replace("<user>", str(writer.url.username))
+        execute(item.engine, *grants.rstrip(";").split(";"))
+        with Session(writer) as session, session.begin():
+            change_then_add(session, item)
+
+    assert item.queued() == ["other", "other", "mine"]
