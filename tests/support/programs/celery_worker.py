@@ -1,6 +1,7 @@
 """A Celery application shared by a test and its worker. Run the worker with ``python -m … DATABASE BROKER BACKEND``."""
 
 import os
+import signal
 import sys
 import time
 
@@ -13,11 +14,12 @@ from pillarbox.frameworks.celery import configure, once
 from tests.support.frameworks.workers import die_once_at, log_work
 
 
-def application(engine: Engine, broker: str, backend: str | None = None) -> Celery:
+def application(engine: Engine, broker: str, backend: str | None = None, *, acks_late: bool = True) -> Celery:
+    """Create the application. Only a real worker sets the options that ``@once`` needs, so others use ``acks_late``."""
     app = Celery("shop", broker=broker, backend=backend, set_as_current=False, fixups=[])
     app.conf.update(
-        task_acks_late=True,
-        task_reject_on_worker_lost=True,
+        task_acks_late=acks_late,
+        task_reject_on_worker_lost=acks_late,
         task_routes={"describe": "routed"},
         accept_content=["json", "pickle"],
         worker_lost_wait=0.1,
@@ -43,6 +45,16 @@ def application(engine: Engine, broker: str, backend: str | None = None) -> Cele
         with engine.connect() as other:  # so that the commit fails
             other.exec_driver_sql(f"SELECT pg_terminate_backend({backend_pid}, 5000)")
         return None
+
+    @app.task(name="crash", shared=False, autoretry_for=(ConnectionError,))
+    @once("maths")
+    def crash(session, name):
+        session.execute(log_work("crash"))
+        with open(name, "a") as runs:
+            runs.write("x")
+        if name == "exit":
+            sys.exit(1)
+        os.kill(os.getpid(), signal.SIGKILL)
 
     @app.task(name="flaky", bind=True, shared=False)
     @once("maths")
@@ -80,4 +92,4 @@ if __name__ == "__main__":
     ):  # this connection stays in the pool, and forked workers must not reuse it
         connection.info["pid"] = os.getpid()
     arguments = "-q worker -c 2 -Q celery,routed --without-mingle --without-gossip --without-heartbeat"
-    application(worker_engine, *sys.argv[2:]).worker_main(arguments.split())
+    application(worker_engine, *sys.argv[2:], acks_late=False).worker_main(arguments.split())
