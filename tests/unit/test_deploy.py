@@ -72,3 +72,8 @@ def test_the_command_is_not_pid_1_and_can_write_temporary_files(name: str) -> No
     writable = {volume["name"] for volume in pod["volumes"] if "emptyDir" in volume}
     assert pod["shareProcessNamespace"] is True
     assert [mount["mountPath"] for mount in container["volumeMounts"] if mount["name"] in writable] == ["/tmp"]
+
+
+def test_the_unit_hides_home_folders_without_denying_access_to_them() -> None:
+    """After "Permission denied" for ~/.postgresql/postgresql.crt, libpq connects without TLS."""
+    assert [line for line in UNIT.splitlines() if line.startswith("ProtectHome")] == ["ProtectHome=tmpfs"]

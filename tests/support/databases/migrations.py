@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 from sqlalchemy import Engine, inspect, text
 
+from pillarbox.db.migrations.scripts import REVISION_TABLES
 from pillarbox.events.partitions import hash_of, partition_of
 
 MINUTE_AGO = {
@@ -49,3 +50,19 @@ def scalar(engine: Engine, sql: str) -> Any:
 
 def columns(engine: Engine, table: str) -> set[str]:
     return {column["name"] for column in inspect(engine).get_columns(table)}
+
+
+def describe_tables(engine: Engine) -> dict[str, Any]:
+    """Describe every column and key. Alembic's comparison would miss collations, primary keys and partial indexes."""
+    description: dict[str, Any] = {}
+    with engine.connect() as connection:
+        inspector = inspect(connection)
+        for table in set(inspector.get_table_names()) - set(REVISION_TABLES.values()):
+            description[table] = inspector.get_pk_constraint(table), inspector.get_unique_constraints(table)
+            for column in inspector.get_columns(table):
+                description[f"{table}.{column['name']}"] = column | {"type": column["type"].compile(engine.dialect)}
+            for index in inspector.get_indexes(table):
+                description[f"{table} index {index['name']}"] = index
+            if engine.dialect.name == "mysql":
+                description[f"{table} options"] = inspector.get_table_options(table)
+    return description

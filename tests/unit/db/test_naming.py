@@ -112,3 +112,14 @@ def test_an_engine_has_one_prefix() -> None:
     assert with_table_prefix(shop, "shop_") is shop
     with pytest.raises(InvalidTablePrefixError, match="another engine"):
         with_table_prefix(shop, "billing_")
+
+
+def test_the_reserved_words_of_a_prefix_never_change() -> None:
+    """A new word would make an upgrade refuse a prefix that is in use."""
+    refused = set()
+    for word in {word for name in NAMES for word in name.split("_")} | {"inbox", "task"}:
+        try:
+            Naming(f"{word}_")
+        except InvalidTablePrefixError:
+            refused.add(word)
+    assert refused == {"archive", "audit", "broker", "event", "hold", "inbox", "incident", "parked", "ready", "repair"}

@@ -10,7 +10,7 @@ from alembic import command
 from alembic.config import Config
 from sqlalchemy import NullPool, create_engine
 
-from pillarbox import install
+from pillarbox import include_object, install
 from pillarbox.errors import ConfigError
 from tests.support.databases.migrations import columns, on_databases
 from tests.support.databases.revisions import ADDED_COLUMNS, CURRENT, add_next_revision, run_script
@@ -105,3 +105,12 @@ def test_a_missing_or_unknown_revision_is_refused(config: Config, tmp_path: Path
     (tmp_path / "versions" / "first.py").write_text(f"{header}def upgrade(): install({arguments})\n")
     with pytest.raises(ConfigError, match=message):
         command.upgrade(config, "head", sql=True)
+
+
+@on_databases("sqlite")
+def test_autogenerate_leaves_the_table_of_a_later_release_alone(config: Config, database_url: str) -> None:
+    install(database_url)
+    install(database_url, table_prefix="shop_")
+    run_script(database_url, "CREATE TABLE pillarbox_later (n INTEGER); CREATE INDEX by_n ON pillarbox_later (n)")
+    command.check(config)
+    assert not include_object(None, "pillarbox_later", "table", True, None)

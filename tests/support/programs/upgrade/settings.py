@@ -10,7 +10,7 @@ url = make_url(os.environ["DATABASE_URL"])
 
 DATABASES = {
     "default": {
-        "ENGINE": f"django.db.backends.{url.get_backend_name()}",
+        "ENGINE": f"django.db.backends.{url.get_backend_name().replace('sqlite', 'sqlite3')}",
         "NAME": url.database,
         "USER": url.username,
         "PASSWORD": url.password,
