@@ -5,6 +5,8 @@ import re
 import shutil
 import sys
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import nox
@@ -13,8 +15,32 @@ from uv import find_uv_bin
 UV = find_uv_bin()
 PROJECT = nox.project.load_toml("pyproject.toml")
 PYTHONS = nox.project.python_versions(PROJECT)  # from the classifiers
-EXTRAS = ",".join(PROJECT["project"]["optional-dependencies"])
 QUICK_TESTS = ["-n", "3", "--dist", "worksteal", "-m", "not integration and not long"]  # as in the Makefile
+
+# What a user of each extra imports, directly or through a URL.
+MODULES_BY_EXTRA = {
+    "mysql": "pymysql, cryptography, pillarbox.db.drivers.private_pymysql",
+    "postgres": "psycopg, pillarbox.db.drivers.private_psycopg",
+    "kafka": "pillarbox.brokers.kafka.publisher, pillarbox.brokers.kafka.source",
+    "rabbitmq": "pillarbox.brokers.rabbitmq.publisher, pillarbox.brokers.rabbitmq.source",
+    "nats": "pillarbox.brokers.nats.publisher, pillarbox.brokers.nats.source",
+    "redis": "pillarbox.brokers.redis.publisher, pillarbox.brokers.redis.source",
+    "sqs": "pillarbox.brokers.sqs.publisher, pillarbox.brokers.sqs.source",
+    "webhooks": "aiohttp, pillarbox.core.consumer.handlers.webhooks",
+    "protobuf": "google.protobuf, pillarbox.events.schemas.codecs",
+    "schema-registry": "confluent_kafka.schema_registry.avro, confluent_kafka.schema_registry.protobuf",
+    "metrics": "pillarbox.ops.telemetry.metrics",
+    "traces": "opentelemetry.sdk.trace, pillarbox.core.tracing.spans",
+    "lab": "pillarbox_lab.cli",
+    "dashboard": "pillarbox.ops.dashboard.standalone",
+    "alembic": "pillarbox.db.migrations.autogenerate",
+    "django": "pillarbox.frameworks.django",
+    "litestar": "pillarbox.frameworks.litestar",
+    "celery": "pillarbox.frameworks.celery, pillarbox.brokers.tasks.celery",
+    "dramatiq": "pillarbox.frameworks.dramatiq, pillarbox.brokers.tasks.dramatiq",
+    "faststream": "pillarbox.frameworks.faststream",
+    "all": "pillarbox.brokers.kafka.publisher, pillarbox.ops.dashboard.standalone",
+}
 
 # If micromamba is installed, it provides the interpreters. Otherwise uv uses the installed ones and downloads the rest.
 nox.options.default_venv_backend = "micromamba|uv"
@@ -97,7 +123,7 @@ def django(session: nox.Session) -> None:
 
 @nox.session(default=False, venv_backend="uv")
 def dist(session: nox.Session) -> None:
-    """Build and check both distributions, then run the quick starts with the installed wheels."""
+    """Build and check both distributions, then use them in clean environments as the docs describe."""
     install(session, "--require-hashes", "--requirement", "requirements/dist.txt")
     shutil.rmtree("dist", ignore_errors=True)
     for project in (".", "lab"):
@@ -105,23 +131,19 @@ def dist(session: nox.Session) -> None:
     session.run("twine", "check", "--strict", *sorted(Path("dist").glob("pillarbox*")))
 
     (wheel,) = Path("dist").glob("pillarbox-*.whl")
-    (lab_wheel,) = Path("dist").glob("pillarbox_lab-*.whl")
-    with tempfile.TemporaryDirectory() as clean:
-        programs = Path(clean, "bin")
-        run_uv(session, "venv", "--quiet", "--python", f"{session.bin}/python", clean)
+    for extra in PROJECT["project"]["optional-dependencies"]:
+        with clean_environment(session, f"{wheel}[{extra}]", "--find-links=dist") as programs:
+            session.run(programs / "python", "-c", f"import {MODULES_BY_EXTRA[extra]}", external=True)
 
-        def add(*requirements: str | Path) -> None:
-            run_uv(session, "pip", "install", "--quiet", "--python", clean, *requirements)
+    # Without extras, which proves that the declared dependencies are enough.
+    for source in (wheel, f"pillarbox @ git+{Path.cwd().as_uri()}"):
+        with clean_environment(session, source) as programs:
+            follow_page(session, "README.md", programs)
 
-        # The first quick start runs without extras, which proves that the declared dependencies are enough.
-        add(wheel, "aiosqlite")
-        run_quick_start(session, "sqlalchemy", programs)
-        add(f"{wheel}[django]")
-        run_quick_start(session, "django", programs)
-        add("fastapi", "uvicorn")
-        run_quick_start(session, "fastapi", programs)
-        add(f"{wheel}[{EXTRAS}]", lab_wheel)
-        session.run(programs / "pillarbox", "lab", "--help", external=True, silent=True)
+    quick_starts = {"sqlalchemy": [wheel], "django": [f"{wheel}[django]"], "fastapi": [wheel, "fastapi", "uvicorn"]}
+    for name, requirements in quick_starts.items():
+        with clean_environment(session, *requirements, "aiosqlite") as programs:
+            follow_page(session, f"docs/getting-started/{name}.md", programs)
 
 
 def list_ci_sessions() -> list[str]:
@@ -130,8 +152,17 @@ def list_ci_sessions() -> list[str]:
     return [f"tests-{version}" for version in (PYTHONS[0], PYTHONS[-1]) if version != current]
 
 
-def run_quick_start(session: nox.Session, name: str, programs: Path) -> None:
-    session.run("python", "-m", "tests.support.docs.quickstart", f"docs/getting-started/{name}.md", "--bin", programs)
+@contextmanager
+def clean_environment(session: nox.Session, *requirements: str | Path) -> Iterator[Path]:
+    """Install the requirements into a temporary environment, and yield the folder of its programs."""
+    with tempfile.TemporaryDirectory() as folder:
+        run_uv(session, "venv", "--quiet", "--python", f"{session.bin}/python", folder)
+        run_uv(session, "pip", "install", "--quiet", "--python", folder, *requirements)
+        yield Path(folder, "bin")
+
+
+def follow_page(session: nox.Session, page: str, programs: Path) -> None:
+    session.run("python", "-m", "tests.support.docs.quickstart", page, "--bin", programs)
 
 
 def install_project(session: nox.Session, lock: str, *options: str) -> None:

@@ -6,7 +6,7 @@ import hashlib
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import pytest
 from sqlalchemy import Engine, inspect, text
@@ -19,7 +19,7 @@ from pillarbox.db.inspection import check_schema
 from pillarbox.db.migrations import scripts
 from pillarbox.db.migrations.offline import ddl
 from pillarbox.db.schema import archive_metadata, inbox_metadata, outbox_metadata
-from tests.support.databases.migrations import columns, execute, on_databases
+from tests.support.databases.migrations import columns, describe_tables, execute, on_databases
 from tests.support.databases.revisions import NEXT, add_revisions, read_index_example, run_script
 from tests.support.outbox.shop import open_engine
 from tests.support.paths import ROOT
@@ -28,7 +28,7 @@ CHECKSUMS = {1: "867b4dbc64e61d9d", 2: "0"}
 """Add an entry for each new revision. Never change the entry of a released one."""
 
 RELEASED_REVISION = 1
-"""The revision of the latest minor release."""
+"""The revision of the latest release."""
 
 
 @pytest.fixture
@@ -91,20 +91,11 @@ def test_the_statements_of_a_revision_never_change() -> None:
     assert checksums == CHECKSUMS, "existing databases would not get this change, so put it in a new revision"
 
 
-def describe_tables(engine: Engine) -> dict[str, Any]:
-    """Describe every column and key. Alembic's comparison would miss collations, primary keys and partial indexes."""
-    description: dict[str, Any] = {}
-    with engine.connect() as connection:
-        inspector = inspect(connection)
-        for table in set(inspector.get_table_names()) - set(scripts.REVISION_TABLES.values()):
-            description[table] = inspector.get_pk_constraint(table), inspector.get_unique_constraints(table)
-            for column in inspector.get_columns(table):
-                description[f"{table}.{column['name']}"] = column | {"type": column["type"].compile(engine.dialect)}
-            for index in inspector.get_indexes(table):
-                description[f"{table} index {index['name']}"] = index
-            if engine.dialect.name == "mysql":
-                description[f"{table} options"] = inspector.get_table_options(table)
-    return description
+def test_each_django_migration_installs_its_own_revision() -> None:
+    paths = sorted((ROOT / "src/pillarbox/frameworks/django/migrations").glob("0*.py"))
+    installed = [re.findall(r"InstallRevision\((\d+)\)", path.read_text(encoding="utf-8")) for path in paths]
+    assert installed == [[str(revision)] for revision in CHECKSUMS]
+    assert [path.stem for path in paths[:2]] == ["0001_initial", "0002_revision_2"], "Django records these names"
 
 
 @pytest.mark.matrix("each_case_on_mysql_and_postgres")
