@@ -2,7 +2,7 @@
 
 import dataclasses
 import math
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Enum
 from functools import cache
@@ -247,3 +247,25 @@ def test_keys_that_become_the_same_string_are_rejected_in_a_dict_payload(keys: t
     with pytest.raises(SerializationError, match="two keys in field 'quantities"):
         deliver({"quantities": wrap(dict.fromkeys(keys, 2))})
     assert deliver({"quantities": {keys[0]: 2, "other": 5}}) == {"quantities": {keys[-1]: 2, "other": 5}}
+
+
+class Moment(datetime):
+    """Like the classes of freezegun and pendulum."""
+
+
+class Day(date):
+    pass
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["2026-01-02T03:04:05", "2026-01-02T03:04:05.000600Z", "2026-01-02T03:04+02:00", "2026-01-02T03:04+00:19:32"],
+)
+def test_a_subclass_of_datetime_or_date_is_sent_like_the_plain_value(text: str) -> None:
+    moment = Moment.fromisoformat(text)
+    plain = {"at": datetime.fromisoformat(text), "day": date(2026, 1, 2)}
+
+    assert deliver({"at": moment, "day": Day(2026, 1, 2)}, bytes) == deliver(plain, bytes)
+    for annotation in (datetime, Moment):
+        payload = dataclasses.make_dataclass("Payload", [("at", annotation)])(moment)
+        assert deliver(payload) == payload

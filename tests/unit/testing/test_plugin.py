@@ -10,6 +10,7 @@ from typing import Literal
 from uuid import UUID
 
 import pytest
+from freezegun import freeze_time
 from sqlalchemy import Column, Engine, Integer, MetaData, String, Table, func, insert, select, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
@@ -367,3 +368,34 @@ def test_only_the_error_for_an_old_version_names_an_upcaster(
         pillarbox_outbox.deliver_to(consumer)
 
     assert ("@upcaster(OrderCreated, version=1)" in str(caught.value)) == names_upcaster
+
+
+@pytest.mark.timeout(60)
+def test_events_are_added_and_delivered_while_freezegun_stops_the_time(
+    engine: Engine, consumer: Consumer, pillarbox_outbox: OutboxRecorder
+) -> None:
+    with freeze_time("2024-05-01") as clock:
+        now = clock().replace(tzinfo=UTC)
+        with engine.begin() as connection:
+            Outbox().add(connection, Event({"at": datetime.now(UTC)}, type="noted"), to="notes")
+            reminder = Event(OrderCreated(Decimal(1)), aggregate=("order", 2))
+            Outbox().add(connection, reminder, to="orders", available_at=now + timedelta(days=3))
+
+        create_order(engine, 1)
+        assert pillarbox_outbox.deliver_to(consumer).applied == 1
+        clock.tick(timedelta(days=4))
+        assert pillarbox_outbox.deliver_to(consumer).applied == 1
+
+    assert pillarbox_outbox.one("noted").payload == {"at": "2024-05-01T00:00:00Z"}
+
+
+def test_one_names_the_events_that_lack_a_commit(engine: Engine, pillarbox_outbox: OutboxRecorder) -> None:
+    create_order(engine, 1)
+    with Session(engine) as session:
+        Outbox().add(session, Event({}, type="order.paid"), to="orders")
+        with pytest.raises(AssertionError, match=r"order.created; added, but not committed: order.paid$"):
+            pillarbox_outbox.one("order.paid")
+
+        session.commit()
+        with pytest.raises(AssertionError, match=r"found 2; committed types: order.created, order.paid$"):
+            pillarbox_outbox.one()

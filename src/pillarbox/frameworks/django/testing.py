@@ -33,6 +33,7 @@ class DjangoRecorder(OutboxRecorder):
             outbox.rows_written.disconnect(self._on_rows_written)
 
     def _on_rows_written(self, sender: str, rows: Sequence[Row], **_: Any) -> None:
+        self._on_add([row.message for row in rows])
         self._commit_times |= {row.message.event_id: datetime.now(UTC) for row in rows}
         self._written += [(sender, row) for row in rows]
 

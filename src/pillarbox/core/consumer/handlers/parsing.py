@@ -37,12 +37,21 @@ from pillarbox.events.foreign import (
 )
 from pillarbox.events.ids import UNPARSED_AT, derive_id_from_content, escape_key
 from pillarbox.events.limits import MAX_RECEIVED_HEADERS_BYTES, check_name
-from pillarbox.events.message import CONTENT_TYPE, DEAD_LETTER_OF, ID, KEY, ORIGINAL_ID, RESERVED_HEADERS, TYPE
+from pillarbox.events.message import (
+    CONTENT_TYPE,
+    DEAD_LETTER_OF,
+    ID,
+    KEY,
+    ORIGINAL_ID,
+    RESERVED_HEADERS,
+    TYPE,
+    UNSET_FIELDS,
+)
 
 _CUT_OFF: Final = "pillarboxCutOff"
 """The header of an oversized message that says what was removed."""
 
-_KEPT_FIRST: Final = RESERVED_HEADERS | cloudevents.RESERVED | {ORIGINAL_ID, DEAD_LETTER_OF, UNPARSED_AT}
+_KEPT_FIRST: Final = RESERVED_HEADERS | cloudevents.RESERVED | {ORIGINAL_ID, DEAD_LETTER_OF, UNSET_FIELDS, UNPARSED_AT}
 
 _MAX_QUOTED_LENGTH: Final = 50  # how many characters of a value an error message shows
 
