@@ -28,8 +28,6 @@ def generate() -> Iterator[str]:
         yield heading(f"{error.code} {error.__name__}", error.code.lower())
         yield prose(docstring(error))
         yield f"**Fix:** {prose(error.fix) or 'The error message says what to change.'}"
-        if error is pillarbox.errors.EventsDiscardedError:  # It is only logged.
-            continue
 
         public_class = next(filter(_is_public, error.__mro__))
         status = exit_code(error.__new__(error)).value

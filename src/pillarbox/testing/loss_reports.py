@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import warnings
 from collections import deque
 from collections.abc import Iterator
@@ -53,10 +52,6 @@ class LostEventsPlugin:
             lost_events.current_observer.end_test()
 
     def _report(self, item: pytest.Item) -> None:
-        observer = lost_events.current_observer
-        if observer is not None and observer.open_transactions:
-            gc.collect()  # The test may have dropped a session without closing it.
-
         own_errors = []
         while self._losses:
             test_id, error = self._losses.popleft()

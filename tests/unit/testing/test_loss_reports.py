@@ -21,6 +21,7 @@ gc.disable()
 engine = sqlite_engine("sqlite:///shop.db")
 install(engine)
 forgotten_sessions = []
+collections = []
 
 
 def commit_and_add(session, event_type):
@@ -38,7 +39,7 @@ def session():
 
 def test_without_the_fixture():
     with Session(engine) as session:
-        commit_and_add(session, "without.fixture")
+        Outbox().add(session, Event({}, type="without.fixture"), to="orders")
 
 
 def test_closed(pillarbox_outbox):
@@ -48,6 +49,7 @@ def test_closed(pillarbox_outbox):
 
 def test_abandoned(pillarbox_outbox):
     commit_and_add(Session(engine), "abandoned")
+    gc.collect()
 
 
 def test_outer_transaction(pillarbox_outbox, session):
@@ -77,8 +79,9 @@ def test_not_awaited(pillarbox_outbox):
 
 
 def test_that_leaves_its_session_open():
+    gc.callbacks.append(lambda *_: collections.append(1))
     forgotten_sessions.append(Session(engine))
-    commit_and_add(forgotten_sessions[0], "left.open")
+    Outbox().add(forgotten_sessions[0], Event({}, type="left.open"), to="orders")
 
 
 def test_correct(pillarbox_outbox):
@@ -86,6 +89,10 @@ def test_correct(pillarbox_outbox):
     with Session(engine) as session:
         commit_and_add(session, "correct")
         session.commit()
+
+
+def test_the_plugin_has_not_collected_garbage():
+    assert not collections
 """
 
 

@@ -1,4 +1,4 @@
-"""A session that discards events without any data logs an error. A session that discards both does not."""
+"""A session that discards events without any data logs an error, and raises it if it has committed before."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from fastapi import Depends, FastAPI
 from fastapi.testclient import TestClient
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy import Engine, event, insert, select, text
+from sqlalchemy import Connection, Engine, event, insert, select, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from pillarbox import AsyncInbox, AsyncOutbox, Inbox, Outbox
-from pillarbox.errors import NotAwaitedError
+from pillarbox.errors import EventsDiscardedError, NotAwaitedError
 from tests.support.databases.savepoints import roll_back_nested_savepoints, run_at_each_depth, with_each_nesting
 from tests.support.outbox.shop import Order, count_events, on_drivers, order_created, unique_order_name
 
@@ -127,9 +127,36 @@ def add_a_scheduled_event(session: Session) -> str:
     return str(Outbox().add(session, order_created("unused"), to=["orders", "audit"], available_at=due).id)
 
 
-LOSING_PROGRAMS = [
+def add_on_the_sessions_connection_after_the_commit(session: Session) -> str:
+    save_order(session)
+    return add(session.connection())
+
+
+def add_in_an_open_savepoint_after_the_commit(session: Session) -> str:
+    save_order(session)
+    return add_in_an_open_savepoint(session)
+
+
+def add_after_a_commit_and_a_rollback(session: Session) -> str:
+    save_order(session)
+    return add_after_a_rollback(session)
+
+
+def add_after_a_released_savepoint_and_a_rollback(session: Session) -> str:
+    add_in_a_released_savepoint(session)
+    session.rollback()
+    return add(session)
+
+
+LATE_PROGRAMS = [
     add_after_the_commit,
     add_after_the_commit_and_a_read,
+    add_on_the_sessions_connection_after_the_commit,
+    add_in_an_open_savepoint_after_the_commit,
+]
+LOSING_PROGRAMS = [
+    add_after_a_commit_and_a_rollback,
+    add_after_a_released_savepoint_and_a_rollback,
     add_after_another_sessions_commit,
     add_after_a_rollback,
     add_in_a_released_savepoint,
@@ -289,6 +316,129 @@ def test_an_event_that_is_discarded_without_data_is_reported_once(
     assert "Move the call before the commit()" in error
 
 
+def raises_for_the_late_event() -> Any:
+    return pytest.raises(EventsDiscardedError, match=r"PB-032.* 1 event\(s\) .* order.created")
+
+
+@ON_EACH_DIALECT
+@pytest.mark.parametrize("program", LATE_PROGRAMS)
+def test_closing_a_session_raises_for_an_event_after_its_commit(
+    engine: Engine, program: Program, caplog: pytest.LogCaptureFixture
+) -> None:
+    with raises_for_the_late_event(), Session(engine) as session:
+        event_id = program(session)
+
+    (error,) = list_errors(caplog)
+    assert str(event_id) in error
+    assert cast("Any", engine.pool).checkedout() == 0
+
+    with session:  # The error does not recur.
+        add_and_commit(session)
+
+
+@ON_SQLITE
+def test_a_late_event_is_only_logged_if_the_session_fails_or_is_abandoned(
+    engine: Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    with suppress(RequestFailedError), Session(engine) as session:
+        add_after_the_commit(session)
+        raise RequestFailedError
+    abandon_after(add_after_the_commit, engine)
+
+    assert len(list_errors(caplog)) == 2
+
+
+@ON_SQLITE
+@pytest.mark.parametrize("program", [*CORRECT_PROGRAMS, add_and_commit_the_connection])
+def test_a_correct_program_may_follow_a_commit(
+    engine: Engine, program: Program, caplog: pytest.LogCaptureFixture
+) -> None:
+    with Session(engine) as session:
+        session.execute(select(1))
+        session.commit()
+        program(session)
+
+    assert list_errors(caplog) == []
+
+
+def write_order(connection: Connection) -> None:
+    connection.execute(insert(Order).values(name="saved"))
+
+
+def add_after_the_connections_commit(connection: Connection) -> None:
+    write_order(connection)
+    connection.commit()
+    add(connection)
+
+
+@ON_EACH_DIALECT
+def test_closing_a_connection_raises_for_an_event_after_its_commit(
+    engine: Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    for _ in range(2):  # The guards are installed only during the first time.
+        with raises_for_the_late_event(), engine.connect() as connection:
+            add_after_the_connections_commit(connection)
+            connection.execute(select(Order))
+            with connection.begin_nested() as savepoint:
+                add(connection)
+                savepoint.rollback()
+
+    assert len(list_errors(caplog)) == 2
+    assert connection.closed
+    assert cast("Any", engine.pool).checkedout() == 0
+
+
+@ON_SQLITE
+@pytest.mark.parametrize(
+    "steps", ["add commit", "add rollback", "add write", "write add", "write rollback add", "add commit write"]
+)
+def test_a_connection_that_ends_or_writes_in_its_next_transaction_closes_as_usual(
+    engine: Engine, steps: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    actions: Any = {"add": add, "write": write_order, "commit": Connection.commit, "rollback": Connection.rollback}
+    with engine.connect() as connection:
+        for step in ["add", "commit", *steps.split()]:
+            actions[step](connection)
+
+    assert list_errors(caplog) == []
+
+
+@on_drivers("sqlite-aiosqlite", "postgres-asyncpg", fixture="async_engine")
+@pytest.mark.parametrize("open_target", [AsyncSession, AsyncEngine.connect])
+@pytest.mark.parametrize("failure", [None, RequestFailedError, asyncio.CancelledError])
+def test_an_async_close_raises_for_a_late_event_unless_that_hides_an_exception(
+    async_engine: AsyncEngine, open_target: Any, failure: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def place_order() -> None:
+        async with open_target(async_engine) as target:
+            await target.execute(insert(Order).values(name="saved"))
+            await target.commit()
+            await AsyncOutbox().add(target, order_created("unused"), to="orders")
+            if failure is not None:
+                raise failure
+
+    with pytest.raises(failure or EventsDiscardedError):
+        asyncio.run(place_order())
+
+    assert len(list_errors(caplog)) == 1
+
+
+@ON_SQLITE
+def test_a_loss_is_logged_after_the_application_has_disabled_the_existing_loggers(engine: Engine) -> None:
+    script = f"""if True:
+        import logging.config
+        from sqlalchemy import create_engine, orm
+        from pillarbox import Event, Outbox
+
+        logging.config.dictConfig({{"version": 1}})
+        with orm.Session(create_engine("{engine.url}")) as session:
+            Outbox().add(session, Event({{}}, type="order.created"), to="orders")
+    """
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=True)
+
+    assert result.stderr.count("[PB-032]") == 1
+
+
 @ON_SQLITE
 @with_each_nesting
 def test_exactly_the_events_that_nested_savepoints_keep_are_reported(
@@ -350,7 +500,8 @@ def test_a_script_that_exits_without_a_commit_reports_its_event_once(engine: Eng
 def test_removing_a_scoped_session_reports_its_event(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
     session: Any = scoped_session(sessionmaker(engine))
     event_id = add_after_the_commit(session)
-    session.remove()
+    with raises_for_the_late_event():
+        session.remove()
 
     (error,) = list_errors(caplog)
     assert event_id in error
@@ -374,10 +525,11 @@ def test_flask_reports_each_request_that_adds_after_its_commit(
         return "", 400
 
     assert app.test_client().post("/invalid").status_code == 400
-    event_ids = [app.test_client().post("/wrong").text for _ in range(20)]
+    for _ in range(20):
+        with raises_for_the_late_event():
+            app.test_client().post("/wrong")
 
-    errors = list_errors(caplog)
-    assert all(event_id in error for event_id, error in zip(event_ids, errors, strict=True))
+    assert len(set(list_errors(caplog))) == 20
 
 
 @on_drivers("sqlite-aiosqlite", "postgres-asyncpg", "mysql-aiomysql", fixture="async_engine")
@@ -427,11 +579,10 @@ def run_in_outer_transaction(program: Program, engine: Engine, mode: Any) -> obj
 
 # Without a savepoint, only the pytest plugin can tell a fixture's transaction from the application's.
 @ON_SQLITE
-@pytest.mark.parametrize("program", [add_after_the_commit, add_after_another_sessions_commit])
 def test_a_lost_event_is_reported_inside_a_tests_outer_transaction(
-    engine: Engine, program: Program, caplog: pytest.LogCaptureFixture
+    engine: Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
-    event_id = run_in_outer_transaction(program, engine, "create_savepoint")
+    event_id = run_in_outer_transaction(add_after_another_sessions_commit, engine, "create_savepoint")
 
     (error,) = list_errors(caplog)
     assert str(event_id) in error
@@ -441,11 +592,30 @@ def test_a_lost_event_is_reported_inside_a_tests_outer_transaction(
 def test_an_event_that_a_sessions_savepoint_discards_is_reported_although_the_outer_transaction_commits(
     engine: Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with engine.begin() as connection, Session(connection, join_transaction_mode="create_savepoint") as session:
+    with (
+        engine.begin() as connection,
+        raises_for_the_late_event(),
+        Session(connection, join_transaction_mode="create_savepoint") as session,
+    ):
         event_id = add_after_the_commit(session)
 
     (error,) = list_errors(caplog)
     assert event_id in error
+
+
+@ON_SQLITE
+def test_a_session_closes_as_usual_if_the_connections_owner_decides(engine: Engine) -> None:
+    name = unique_order_name()
+    with engine.begin() as connection, Session(connection) as session:
+        save_order(session)
+        add(session, name)
+
+    with engine.connect() as connection, Session(connection) as session:
+        save_order(session)
+        add(session, name)
+        connection.rollback()
+
+    assert count_events(engine, name) == 1
 
 
 def write_after_another_session_has_ended(session: Session) -> None:
@@ -534,7 +704,7 @@ def test_an_abandoned_session_that_its_own_object_refers_to_returns_its_connecti
 
 @on_drivers("mysql-pymysql")
 def test_a_two_phase_session_reports_its_event_too(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
-    with Session(engine, twophase=True) as session:
+    with raises_for_the_late_event(), Session(engine, twophase=True) as session:
         event_id = add_after_the_commit(session)
 
     (error,) = list_errors(caplog)
