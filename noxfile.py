@@ -29,7 +29,7 @@ MODULES_BY_EXTRA = {
     "webhooks": "aiohttp, pillarbox.core.consumer.handlers.webhooks",
     "protobuf": "google.protobuf, pillarbox.events.schemas.codecs",
     "schema-registry": "confluent_kafka.schema_registry.avro, confluent_kafka.schema_registry.protobuf",
-    "metrics": "pillarbox.ops.telemetry.metrics",
+    "metrics": "prometheus_client, pillarbox.ops.telemetry.metrics",
     "traces": "opentelemetry.sdk.trace, pillarbox.core.tracing.spans",
     "lab": "pillarbox_lab.cli",
     "dashboard": "pillarbox.ops.dashboard.standalone",
