@@ -346,8 +346,14 @@ class Scenario:
         self._run_command(f"requeue {event_id('SENT')} --yes")
 
     def _prune(self) -> None:
+        # Pruning waits until these findings are resolved.
+        self._run_command("prune --once")
+        for cause in ("broker-changed", "consumer-missed-events"):
+            self._run_command(f"ack {cause} --resolved --reason checked")
+
         self._run_command("prune --dry-run")
         self._run_command("prune --once", PILLARBOX_RETENTION__ARCHIVE="table")
+        assert self._query("SELECT event_id FROM pillarbox_archive LIMIT 1")
         # With --until-empty, the relay and the consumers prune at their end.
         self._run_command("relay --until-empty", exit_code=1, PILLARBOX_RETENTION__ARCHIVE="builtins:len")
         # The command refuses while it knows a consumer of another broker.

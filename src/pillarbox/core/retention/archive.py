@@ -21,12 +21,14 @@ from pillarbox.db.inspection import has_table
 from pillarbox.db.migrations.scripts import read_script
 from pillarbox.db.migrations.search_path import choose_schema, use_schema
 from pillarbox.db.queries.event_rows import DEAD_STATES, IDS_PER_STATEMENT, PARKED_BY_STATE, as_keys
+from pillarbox.db.queries.outbox_state import read_state, write_state
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import archive_metadata, outbox_archive, outbox_event, outbox_parked, outbox_receipt
-from pillarbox.errors import ObjectImportError
+from pillarbox.errors import ConfigError, ObjectImportError
 from pillarbox.events.message import Message
 from pillarbox.support.config.import_path import import_object
 from pillarbox.support.config.models import RetentionConfig
+from pillarbox.support.text.wording import shell_quote
 
 _EVENT_COLUMNS: Final = [column.name for column in outbox_event.c if column.name in outbox_archive.c]
 _DELIVERY_COLUMNS: Final = "event_id, destination_no, state, ended_at"
@@ -99,6 +101,27 @@ def import_archive_function(retention: RetentionConfig) -> ArchiveFunction | Non
     if not callable(function):
         raise ObjectImportError(f"{path} is a {type(function).__name__}, not a function.")
     return cast("ArchiveFunction", function)
+
+
+def announce_archive(connection: Connection, retention: RetentionConfig) -> None:
+    """Tell pruners without the setting `retention.archive` whether they must leave the events to this one."""
+    if retention.archive is not None:
+        write_state(connection, pruning_archive=None if retention.archive == "none" else retention.archive)
+
+
+def find_other_archive(connection: Connection, retention: RetentionConfig) -> str | None:
+    """Return the archive that another pruner has announced, if a pruner with these settings would bypass it."""
+    row = read_state(connection, "pruning_archive") if retention.archive is None else None
+    return None if row is None else str(row[0])
+
+
+def require_no_other_archive(connection: Connection, retention: RetentionConfig) -> None:
+    """Raise ConfigError (PB-001) if a pruner with these settings would delete events that another is to archive."""
+    if archive := find_other_archive(connection, retention):
+        raise ConfigError(
+            f"Another pruner archives this outbox's events ({archive}), and this one would delete them without a copy.",
+            fix=f"Pass --archive {shell_quote(archive)}. To stop archiving, pass --archive none.",
+        )
 
 
 def create_archive(connection: Connection) -> None:

@@ -8,6 +8,7 @@ from typing import Final
 
 from sqlalchemy import Connection, func, select, text
 
+from pillarbox.core.retention.consumer_delays import read_history
 from pillarbox.core.retention.inbox_pruner import OLD_EVENT_DAYS, REDELIVERY_WINDOW
 from pillarbox.core.retention.inbox_selection import AFTER_BUSINESS_KEYS, iter_consumers
 from pillarbox.db import clock
@@ -43,9 +44,9 @@ def describe_old_events(count: int) -> str:
 
 
 def read_retention(connection: Connection) -> RetentionFacts:
-    """Return the period and the error that the latest pruner recorded, and the age of the oldest published event."""
+    """Return what the latest pruner has recorded, and the age of the oldest published event."""
     keep, error = read_state(connection, "retention_seconds", "pruning_error") or (RetentionConfig().keep, "")
-    return RetentionFacts(keep, error, oldest_prunable_age(connection))
+    return RetentionFacts(keep, error, oldest_prunable_age(connection), read_history(connection).delays)
 
 
 def describe_unpruned_consumers(connection: Connection) -> dict[str, str]:

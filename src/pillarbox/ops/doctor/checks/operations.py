@@ -111,7 +111,7 @@ def pruning(context: CheckContext) -> Iterator[Evidence]:
         text = f"the oldest published event is {age(status.facts.retention.oldest_age)} old"
 
     for finding in list_findings(status, "table-growth"):
-        if not finding.subject:  # A finding with a subject is about an inbox.
+        if not finding.subject:  # A finding with a subject is about an inbox or a consumer.
             yield warned(finding.title, "pillarbox status")
             return
 
