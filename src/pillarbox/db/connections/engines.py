@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from math import ceil
+from pathlib import Path
 from typing import Any, Final
 
 from sqlalchemy import URL, Connection, Engine, create_engine, event, exc
@@ -19,7 +20,7 @@ from pillarbox.db.connections.credentials import Database, copy_credentials, for
 from pillarbox.db.connections.execution_options import BEGIN_OPTION
 from pillarbox.db.connections.pooler import support_poolers
 from pillarbox.db.connections.tls import enforce_tls
-from pillarbox.db.errors import mask_database_url, parse_url, translate_error
+from pillarbox.db.errors import mask_database_url, parse_url, require_sqlite_file, translate_error
 from pillarbox.db.naming import set_table_prefix
 from pillarbox.errors import InvalidUrlError
 
@@ -350,6 +351,26 @@ def use_explicit_begin(engine: Engine, *, begin: str = "IMMEDIATE") -> None:
     def send_begin(connection: Connection) -> None:
         mode = connection.get_execution_options().get(BEGIN_OPTION, begin)
         connection.exec_driver_sql(f"BEGIN {mode}")
+
+
+def follow_sqlite_file(engine: Engine) -> None:
+    """Make a SQLite engine use the file that now has its path, and raise TablesMissingError (PB-006) if there is none.
+
+    An open connection would keep reading a deleted file, and a new one would create an empty file.
+    """
+    path = engine.url.database
+    if engine.dialect.name != "sqlite" or not path or path.startswith("file:"):
+        return
+
+    require_sqlite_file(engine.url)
+    event.listen(engine, "do_connect", lambda *_arguments: require_sqlite_file(engine.url))
+
+    @event.listens_for(engine, "checkout")
+    def reconnect_if_replaced(_connection: object, record: ConnectionPoolEntry, _proxy: object) -> None:
+        require_sqlite_file(engine.url)
+        inode = Path(path).stat().st_ino
+        if record.info.setdefault("pillarbox_inode", inode) != inode:
+            raise exc.DisconnectionError("the SQLite file was replaced")
 
 
 def is_in_memory(url: URL) -> bool:

@@ -241,10 +241,7 @@ def build_consumer_rows(inboxes: Sequence[InboxFacts], facts: Facts | None) -> l
     others = sorted({*latest_applied, *in_doubt} - {state.name for state in states})
     states += [ConsumerFacts(name, source=name) for name in others]
 
-    rows = []
-    for state in states:
-        # Count a consumer's effects only once, although it may have several rows.
-        effects = in_doubt.pop(state.name, 0)
-        rows.append(ConsumerRow(state, latest_applied=latest_applied.get(state.name), in_doubt=effects))
-
-    return rows
+    return [
+        ConsumerRow(state, latest_applied=latest_applied.get(state.name), in_doubt=in_doubt[state.name])
+        for state in states
+    ]

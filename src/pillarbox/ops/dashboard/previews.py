@@ -8,11 +8,12 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, select
 
-from pillarbox.core.relay.repair.failures import FailureFilter, iter_failed_rows
+from pillarbox.core.relay.repair.failures import PAGE_SIZE, FailureFilter, FailureRow, iter_failed_rows
 from pillarbox.core.relay.repair.sql import ordering_key_of
 from pillarbox.db.connections.transactions import Transactions
+from pillarbox.db.dialects import with_index
 from pillarbox.db.queries import events
 from pillarbox.db.queries.deliveries import (
     DeliveryState,
@@ -21,6 +22,9 @@ from pillarbox.db.queries.deliveries import (
     read_row_ids_due_next,
 )
 from pillarbox.db.queries.orphans import find_known_orphans
+from pillarbox.db.raw_sql import chunked
+from pillarbox.db.schema import outbox_repair
+from pillarbox.events.partitions import UNORDERED
 from pillarbox.ops.queries import consumer_failures, holds
 from pillarbox.ops.queries.failure_groups import (
     FailureGroups,
@@ -52,6 +56,7 @@ class FailurePreview:
         content: The headers and payload of the first example.
         held_events: The number of deliveries (not events) that the failures block.
         held_keys: The number of distinct keys among the held deliveries.
+        released: The number of dead letters that later events of their keys may have overtaken.
         traceback: The traceback of the first example, if a consumer's handler failed.
     """
 
@@ -61,6 +66,7 @@ class FailurePreview:
     content: events.EventContent | None
     held_events: int
     held_keys: int
+    released: int
     traceback: str = ""
 
 
@@ -86,7 +92,19 @@ def preview_relay_failures(
         content=content,
         held_events=len(held),
         held_keys=held_keys,
+        released=_count_released(connection, rows),
     )
+
+
+def _count_released(connection: Connection, rows: Sequence[FailureRow]) -> int:
+    repair = outbox_repair.c
+    query = select(repair.id, repair.destination_no).where(repair.action == "release")
+    query = with_index(query, outbox_repair, "pillarbox_repair_event")
+
+    released = set[tuple[int, int]]()
+    for page in chunked([row.id for row in rows], PAGE_SIZE):
+        released.update((row.id, row.destination_no) for row in connection.execute(query.where(repair.id.in_(page))))
+    return sum((row.id, row.destination_no) in released for row in rows)
 
 
 def preview_consumer_failures(
@@ -114,6 +132,7 @@ def preview_consumer_failures(
         content=content,
         held_events=sum(held),
         held_keys=len(held),
+        released=sum(row.key is not None and row.key_hash >= UNORDERED for row in rows),
         traceback=traceback,
     )
 

@@ -26,6 +26,12 @@ from pillarbox.support.text.i18n import gettext
 T = TypeVar("T")
 Context = dict[str, Any]
 
+_PRECISION_BY_LENGTH: Final = {
+    len("2026-03-01"): timedelta(days=1),
+    len("2026-03-01T14:00"): timedelta(minutes=1),
+    len("2026-03-01T14:00:00"): timedelta(seconds=1),
+}
+
 
 def now(sources: Sources, query: Fields) -> Context:
     """Load the overview: findings, graphs, destinations, relays and consumers."""
@@ -45,13 +51,18 @@ def now(sources: Sources, query: Fields) -> Context:
 
 def events(sources: Sources, query: Fields) -> Context:
     before = Position.parse(query["before"]) if query["before"] else None
+    since = _parse_time(query["since"])
+    until = _parse_time(query["until"], at_end=True)
+    if since and until and since > until:
+        raise HttpError(400, gettext("The start of the period is after its end."))
+
     criteria = EventFilter(
         search_term=query["q"].strip() or None,
         key=query.get("key"),
-        event_type=query.get("type"),
+        event_type=query["type"].strip() or None,
         error=query.get("error"),
-        since=_parse_time(query["since"]),
-        until=_parse_time(query["until"]),
+        since=since,
+        until=until,
     )
 
     result = sources.find(criteria, before).result()
@@ -134,7 +145,9 @@ def consumers(sources: Sources, query: Fields) -> Context:
 
 
 def doctor(sources: Sources, query: Fields) -> Context:
-    return {"report": sources.doctor().result(SHORT_WAIT_SECONDS)}
+    """Load the doctor's report. It is reused for a minute, unless the database fails or returns in the meantime."""
+    has_failed = bool(sources.status().result().error)
+    return {"report": sources.doctor(has_failed).result(SHORT_WAIT_SECONDS)}
 
 
 def log(sources: Sources, query: Fields) -> Context:
@@ -179,7 +192,8 @@ def _wait_for_results(queries: Mapping[str, CachedQuery[T]]) -> dict[str, QueryR
     return {name: query.result() for name, query in queries.items()}
 
 
-def _parse_time(text: str) -> datetime | None:
+def _parse_time(text: str, *, at_end: bool = False) -> datetime | None:
+    """Return the start or the end of the day, minute or second that the text names."""
     if not text:
         return None
 
@@ -190,5 +204,8 @@ def _parse_time(text: str) -> datetime | None:
 
     if timestamp is None or not 1971 <= timestamp.year <= 9000:
         raise HttpError(400, gettext("Write a time like 2026-03-01T14:00."))
+
+    if at_end and len(text) in _PRECISION_BY_LENGTH:
+        timestamp += _PRECISION_BY_LENGTH[len(text)] - timedelta.resolution
 
     return timestamp if timestamp.tzinfo else timestamp.replace(tzinfo=UTC)

@@ -125,9 +125,10 @@ class Sources:
         inbox_logs = self.each_inbox("log", audit.read_inbox_entries)
         return {"outbox": outbox_log, **inbox_logs}
 
-    def doctor(self) -> CachedQuery[doctor.Report]:
+    def doctor(self, database_has_failed: bool) -> CachedQuery[doctor.Report]:
         options = doctor.Options(inbox=next(iter(self._options.inboxes), None), timeout=20.0)
-        return self._panels.get("doctor", partial(doctor.examine, self.config, options), _DOCTOR_CACHE_SECONDS)
+        examine = partial(doctor.examine, self.config, options)
+        return self._panels.get(("doctor", database_has_failed), examine, _DOCTOR_CACHE_SECONDS)
 
     def ghosts(self, detected_at: datetime | None, period: timedelta) -> CachedQuery[Report]:
         """Find the ghost messages of the last `period`: events that the broker has, but the database has lost.

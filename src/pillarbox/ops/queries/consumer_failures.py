@@ -19,7 +19,7 @@ from pillarbox.core.relay.repair.failures import FAILED_STATES, PAGE_SIZE, Failu
 from pillarbox.db.clock import aware
 from pillarbox.db.dialects import with_index
 from pillarbox.db.inspection import has_table
-from pillarbox.db.queries.events import EventFilter, RepairRecord
+from pillarbox.db.queries.events import EventFilter, RepairRecord, match_term
 from pillarbox.db.raw_sql import chunked, encode_json
 from pillarbox.db.schema import inbox_hold, inbox_parked, inbox_repair
 from pillarbox.events.cloudevents import to_plain
@@ -125,8 +125,7 @@ def search(connection: Connection, criteria: EventFilter, limit: int, consumer: 
 
     term = criteria.search_term
     if term is not None:
-        names = (column == term for column in _parked["event_type", "aggregate_id"])
-        conditions.append(or_(_has_id(term), _parked.message_key == json.dumps(term), *names))
+        conditions.append(or_(_has_id(term), _parked.message_key == json.dumps(term), match_term(inbox_parked, term)))
 
     if criteria.since:
         conditions.append(_parked.parked_at >= criteria.since)

@@ -27,7 +27,7 @@ from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.queries.deliveries import read_deliveries
 from pillarbox.db.queries.events import get_by_row_ids
 from pillarbox.events.partitions import UNORDERED
-from pillarbox.ops.queries import consumer_failures, consumer_states
+from pillarbox.ops.queries import consumer_failures, consumer_states, inbox
 from pillarbox.ops.queries.consumer_failures import ConsumerFailureRow
 from pillarbox.ops.queries.failure_groups import FailureSummary, Grouper, Selection, from_outbox_row, from_parked_row
 from pillarbox.ops.queries.failures import Owner, RelayOwner
@@ -195,6 +195,8 @@ class ConsumerSnapshot:
 
         if consumer_states.is_discarded(connection, self.consumer, event_id):
             return Unfinished(event_id, "DISCARDED", None, has_failed=False)
+        if not inbox.has_applied_any(connection, self.consumer, [event_id]):
+            return Unfinished(event_id, "DROPPED", None, has_failed=False)
         return None
 
 
@@ -305,6 +307,6 @@ def replay_first(
 
     while True:
         first = transactions.read(partial(snapshot.read_first, replayed_at=replayed_at))
-        if first is None or first.has_failed or first.state == "DISCARDED" or time.monotonic() > deadline:
+        if first is None or first.has_failed or first.state in ("DISCARDED", "DROPPED") or time.monotonic() > deadline:
             return replayed, first
         time.sleep(_POLL_INTERVAL)

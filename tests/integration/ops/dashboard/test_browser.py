@@ -211,15 +211,31 @@ def test_selected_rows_survive_a_refresh_and_are_discarded(new_page: Any, dashbo
     page.goto(dashboard_url)
     save_screenshot(page, "incidents")
     follow(page, "failures")
-    page.click("#relay-1 .selection summary")
-    page.click("#consumer-1-1 summary")
+    in_relay, in_consumer = (f'article:has-text("failed in the {owner}") >> nth=0' for owner in ("relay", "consumer"))
+    page.click(f"{in_relay} >> .selection summary")
+    page.click(f"{in_consumer} >> summary")
     for name in ("id0", "id2"):
-        page.check(f"#relay-1 [name={name}]")
+        page.check(f"{in_relay} >> [name={name}]")
     page.evaluate("new Promise((done) => document.addEventListener('htmx:afterRequest', () => done()))")
+    assert page.is_visible("#selecting")
     save_screenshot(page, "selection")
     assert not find_violations(page)
-    page.click("#relay-1 [formaction]")
+    page.click(f"{in_relay} >> [formaction]")
     assert "Discarded 2 events" in submit(page)
+
+
+def test_a_selection_does_not_hide_that_the_database_is_unavailable(
+    new_page: Any, dashboard: DashboardHarness, dashboard_url: str
+) -> None:
+    page = new_page()
+    page.goto(dashboard_url)
+    follow(page, "failures")
+    page.click(".selection summary")
+    page.check("[name=id0]")
+
+    Path(str(dashboard.engine.url.database)).unlink()
+
+    page.get_by_text("There is no SQLite file").first.wait_for()
 
 
 def test_page_refreshes_in_place_pauses_when_hidden_and_shows_when_it_is_stale(

@@ -49,7 +49,10 @@ Idiomorph.defaults.callbacks.beforeNodeMorphed = (node) => node.id !== "filters"
 document.addEventListener("htmx:beforeSwap", ({ detail }) => {
   const page = new DOMParser().parseFromString(detail.serverResponse, "text/html");
   detail.shouldSwap &&= page.getElementById("live") !== null; // otherwise this is the host application's login form
-  detail.shouldSwap &&= !select(".selection :checked"); // the rows must not move while an operator selects them
+  // The rows must not move while an operator selects them, but a server's error must appear.
+  const keepsSelection = select(".selection :checked") !== null && !page.querySelector(".unavailable:not([data-pending])");
+  select("#selecting").hidden = !keepsSelection;
+  detail.shouldSwap &&= !keepsSelection;
   detail.serverResponse = enhance(page).documentElement.outerHTML;
 });
 

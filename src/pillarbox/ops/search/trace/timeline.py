@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal
 
 from pillarbox.db.queries.deliveries import DeliveryState
 from pillarbox.db.queries.states import STATE_NAMES
+from pillarbox.effects.sql import Resolution
 from pillarbox.events.destination import is_task
-from pillarbox.ops.queries.inbox import IN_DOUBT_STATES
+from pillarbox.ops.queries.inbox import IN_DOUBT_STATES, EffectRow
 from pillarbox.ops.queries.parked_health import ParkedRow
 from pillarbox.ops.queries.systems import format_consumer_options
 from pillarbox.ops.search.trace.collect import ConsumerRecord, OutboxRecord, Presence, TraceFacts
@@ -82,11 +83,13 @@ def build_verdict(facts: TraceFacts) -> Verdict:
             summary = gettext("Scheduled for {time:%F %T} UTC.", time=delivery.due_at)
             return Verdict("scheduled", summary, ok=True)
 
-    late_consumers = ", ".join(
-        consumer.name for consumer in facts.consumers if consumer.expected and not consumer.applied_at
-    )
-    if late_consumers:
-        summary = gettext("Published, but not yet handled by {consumers}.", consumers=late_consumers)
+    late = [consumer for consumer in facts.consumers if consumer.expected and not consumer.applied_at]
+    if late:
+        names = ", ".join(consumer.name for consumer in late)
+        if any(consumer.may_drop for consumer in late):
+            summary = gettext("Published, but not handled by {consumers}. It waits, or was dropped.", consumers=names)
+        else:
+            summary = gettext("Published, but not yet handled by {consumers}.", consumers=names)
         return Verdict("not_applied", summary, _reconcile_command(facts.outbox))
 
     if applied_by:
@@ -159,6 +162,9 @@ def _find_problems(facts: TraceFacts) -> Iterator[Verdict]:
         if consumer.is_discarded:
             summary = gettext("Discarded by an operator. {consumer} will not apply it.", consumer=consumer.name)
             yield Verdict("consumer_discarded", summary)
+        elif consumer.is_dropped:
+            summary = gettext("Dropped by the failure policy of {consumer}.", consumer=consumer.name)
+            yield Verdict("consumer_dropped", summary)
 
 
 def _parked_verdict(parked: ParkedRow, selection: str) -> Verdict:
@@ -239,8 +245,9 @@ def build_timeline(facts: TraceFacts) -> tuple[Step, ...]:
     is_erased = facts.outbox is not None and facts.outbox.event.is_erased
     has_only_tasks = facts.outbox is not None and all(is_task(each.name) for each in facts.outbox.event.destinations)
     for consumer in facts.consumers:
-        is_unrelated = has_only_tasks and not (consumer.expected or consumer.applied_at or consumer.effects)
-        if not is_unrelated:  # Workers run a task, so the consumers of events never get it.
+        may_receive = consumer.may_receive and not has_only_tasks  # Workers run a task, and consumers never get it.
+        has_history = consumer.applied_at or consumer.effects or consumer.parked or consumer.actions
+        if may_receive or consumer.expected or has_history:
             steps += _sort_by_time(_consumer_steps(consumer, is_erased=is_erased))
 
     return tuple(steps)
@@ -310,19 +317,30 @@ def _broker_step(delivery: DeliveryState, presence: Presence) -> Step:
     return Step(None, gettext("broker"), description)
 
 
-def _consumer_steps(consumer: ConsumerRecord, *, is_erased: bool) -> Iterator[Step]:
-    outcome: StepOutcome
-    for effect in consumer.effects:
+def _effect_steps(effect: EffectRow, resolutions: Sequence[Resolution]) -> Iterator[Step]:
+    """Yield the latest attempt with the state in which it ended, and the operators' decisions."""
+    later = (resolution.previous_state for resolution in resolutions if resolution.resolved_at >= effect.started_at)
+    state = next(later, effect.state)
+    description = gettext(
+        "effect {step}: {state} (attempt {number})", step=effect.step, state=state, number=effect.attempts
+    )
+
+    outcome: StepOutcome = "good" if state == "done" else "open"
+    yield Step(effect.started_at, effect.consumer, description, effect.error or "", "bad" if effect.error else outcome)
+
+    for resolution in resolutions:
         description = gettext(
-            "effect {step}: {state} (attempt {number})", step=effect.step, state=effect.state, number=effect.attempts
+            "effect {step}: resolved as {verdict} by {user}",
+            step=effect.step,
+            verdict=resolution.verdict,
+            user=resolution.resolved_by,
         )
-        if effect.error:
-            outcome = "bad"
-        elif effect.state == "done":
-            outcome = "good"
-        else:
-            outcome = "open"
-        yield Step(effect.started_at, consumer.name, description, effect.error or "", outcome)
+        yield Step(resolution.resolved_at, effect.consumer, description, resolution.reason, "operator")
+
+
+def _consumer_steps(consumer: ConsumerRecord, *, is_erased: bool) -> Iterator[Step]:
+    for effect in consumer.effects:
+        yield from _effect_steps(effect, consumer.resolutions.get(effect.effect_id, ()))
 
     for row in consumer.actions:
         description = gettext("{action} by {user}", action=row.action, user=row.acted_by)
@@ -332,8 +350,10 @@ def _consumer_steps(consumer: ConsumerRecord, *, is_erased: bool) -> Iterator[St
     if parked := consumer.parked:
         yield Step(parked.parked_at, consumer.name, gettext("received"), outcome="open")
         description = gettext("{state}: {detail}", state=STATE_NAMES[parked.state], detail=_describe_parked(parked))
-        outcome = "bad" if parked.error else "open"
+        outcome: StepOutcome = "bad" if parked.error else "open"
         yield Step(None, consumer.name, description, parked.error, outcome)
+    elif consumer.is_dropped:
+        yield Step(None, consumer.name, gettext("dropped"), outcome="bad")
     elif not consumer.applied_at:
         yield Step(None, consumer.name, gettext("no inbox record"), outcome="open")
     elif not consumer.is_discarded:  # Discarding also writes an inbox record.
