@@ -2,6 +2,9 @@
 
 import itertools
 import shutil
+import signal
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -143,6 +146,33 @@ def test_a_conversion_that_stops_before_any_statement_is_completed_by_the_next_o
 
     event.remove(engine, "before_cursor_execute", stop_at_each_new_change)
     assert stops >= 4
+    check_is_migrated(engine, rows)
+
+
+KILL_AFTER_THE_FIRST_UPDATE = """
+import os, signal, sys
+from sqlalchemy import create_engine, event
+from pillarbox import install
+
+engine = create_engine(sys.argv[1])
+
+@event.listens_for(engine, "after_cursor_execute")
+def kill(connection, cursor, statement, *_):
+    if "UPDATE pillarbox_event" in statement:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+install(engine)
+"""
+
+
+@on_databases("sqlite", "postgres", "mysql")
+def test_a_conversion_whose_process_is_killed_is_completed_by_the_next_one(engine: Engine, database_url: str) -> None:
+    load_sample(database_url, OLDEST)
+    rows = read_rows(engine)
+    killed = subprocess.run([sys.executable, "-c", KILL_AFTER_THE_FIRST_UPDATE, database_url], timeout=60, check=False)
+    assert killed.returncode == -signal.SIGKILL
+
+    assert all(sentence.startswith("Migrated") for sentence in install(database_url))
     check_is_migrated(engine, rows)
 
 
