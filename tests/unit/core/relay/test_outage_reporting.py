@@ -7,6 +7,8 @@ import pytest
 
 from pillarbox.brokers.publishing import Outcome, Unavailable
 from pillarbox.core.relay import outages, routed_broker
+from pillarbox.core.relay.partitions import Holds
+from pillarbox.core.relay.task_failures import TaskFailures
 from pillarbox.errors import AccessDeniedError, BrokerError, BrokerUnavailableError
 from pillarbox.events.message import Message
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
@@ -106,15 +108,65 @@ def test_health_names_a_refused_login_as_the_cause(form: OutboxForm, outbox: Mem
         wait_until(lambda: relay.health().cause == "access-denied", 10)
 
 
-def test_messages_are_sent_when_their_broker_returns_and_not_at_their_next_retry(
-    form: OutboxForm, outbox: MemoryOutbox, broker: Broker, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def no_timed_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outages.DestinationOutages, "probe_delay", lambda *_: FOREVER)
     monkeypatch.setattr("pillarbox.core.relay.retries.MAX_PROBE_DELAY", FOREVER)
+
+
+@pytest.mark.usefixtures("no_timed_retries")
+def test_messages_are_sent_when_their_broker_returns_and_not_at_their_next_retry(
+    form: OutboxForm, outbox: MemoryOutbox, broker: Broker
+) -> None:
     with running(form.apply(make_relay(outbox, broker))):
         wait_until(broker.has_failed_repeatedly)
         broker.down = False
         wait_until(lambda: len(broker.arrived) == 20, 10)
+
+
+@pytest.mark.usefixtures("no_timed_retries")
+def test_tasks_are_sent_if_their_broker_returns_before_their_failure_is_recorded(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    outbox, broker = MemoryOutbox(), Broker(None)
+    outbox.add([message("k", 1, TASK_QUEUE)])
+    has_seen_reconnect = threading.Event()
+    make_due = Holds.make_due
+
+    def make_due_and_report(holds: Holds, causes: set[str], now: float) -> None:
+        make_due(holds, causes, now)
+        if broker.calls:
+            has_seen_reconnect.set()
+
+    def delay_the_outcomes(*_: object) -> None:
+        broker.down = False
+        has_seen_reconnect.wait(10)
+
+    monkeypatch.setattr(Holds, "make_due", make_due_and_report)
+    monkeypatch.setattr(TaskFailures, "record", delay_the_outcomes)
+    with running(OutboxForm("tasks").apply(make_relay(outbox, broker))):
+        assert has_seen_reconnect.wait(10)
+        wait_until(lambda: broker.arrived, 5)
+
+
+@pytest.mark.usefixtures("no_timed_retries")
+def test_relay_reconnects_if_a_broker_fails_before_the_thread_that_connected_has_ended(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    outbox, broker = MemoryOutbox(), Broker(None)
+    outbox.add([message("k", 1, TASK_QUEUE)])
+    may_end = threading.Event()
+
+    def create_slow_thread(target, **options) -> threading.Thread:
+        return threading.Thread(target=lambda: (target(), may_end.wait(FOREVER)), **options)
+
+    monkeypatch.setattr(routed_broker, "create_thread", create_slow_thread)
+    relay = OutboxForm("tasks").apply(make_relay(outbox, broker))
+    with running(relay):
+        wait_until(lambda: relay.stats.retried)
+        may_end.set()
+        broker.down = False
+        wait_until(lambda: broker.arrived, 5)
 
 
 def test_until_empty_run_sends_what_the_previous_run_has_left_a_moment_ago(
