@@ -183,6 +183,25 @@ def test_queue_that_rejects_when_full_gets_no_overflow_warning(broker: RabbitBro
     assert not any("oldest" in text for text in info.queues[0].warnings)
 
 
+@pytest.mark.parametrize(
+    ("kind", "argument", "policy", "drops"),
+    [
+        ("quorum", "reject-publish", "drop-head", True),
+        ("quorum", "drop-head", "reject-publish", False),
+        ("classic", "reject-publish", "drop-head", False),
+    ],
+)
+def test_overflow_of_a_policy_replaces_the_argument_only_on_a_quorum_queue(
+    rabbitmq4_url: str, kind: str, argument: str, policy: str, drops: bool
+) -> None:
+    with rabbit_broker(rabbitmq4_url) as broker:
+        broker.channel.queue_declare("limited", durable=True, arguments={"x-queue-type": kind, "x-overflow": argument})
+        Management.of(rabbitmq4_url).set_policy("limited", max_length=5, overflow=policy)
+        (info,) = inspect_destinations(broker, Exchange("", "limited"))
+
+    assert any("oldest" in text for text in info.queues[0].warnings) == drops
+
+
 def test_exchange_that_can_lose_events_gets_a_warning(broker: RabbitBroker) -> None:
     broker.channel.exchange_declare("lost", "fanout")
     broker.channel.exchange_declare("shop", "topic", arguments={"alternate-exchange": "lost"}, auto_delete=True)

@@ -83,8 +83,6 @@ class SqsBroker:
 class Sns(Sqs):
     """Each topic has a subscribed queue of the same name."""
 
-    too_large = 256 * 1024 + 1
-
     def create(self, destination: Destination) -> None:
         self.subscribe(self.create_topic(destination.name), destination.name, raw=True)
 

@@ -66,11 +66,11 @@ class Streams:
         assert self._connection is not None
         return self._loop.run(_read_all(self._connection, stream, subject), 60)
 
-    def publish(self, subject: str, body: bytes) -> None:
+    def publish(self, subject: str, body: bytes, headers: dict[str, str] | None = None) -> None:
         """Publish a raw message, as another producer would."""
 
         async def send(connection: Connection) -> bytes:
-            return bytes((await connection.request(subject, body, timeout=10)).data)
+            return bytes((await connection.request(subject, body, timeout=10, headers=headers)).data)
 
         self.api("INFO")
         assert self._connection is not None

@@ -146,6 +146,7 @@ def test_invalid_url_is_refused(url: str) -> None:
         ({"code": 503, "err_code": 10008, "description": "JetStream system temporarily unavailable"}, Unavailable),
         ({"code": 400, "err_code": 10002, "description": "resource limits exceeded for account"}, Unavailable),
         ({"code": 409, "err_code": 10158, "description": "message id is being processed"}, Unknown),
+        ({"code": 429, "err_code": 10167, "description": "too many requests"}, Unavailable),
         ({}, Rejected),
     ],
 )

@@ -55,6 +55,14 @@ def unescape_headers(headers: Mapping[str, str] | None) -> dict[str, str]:
     return {_handle_invalid_utf8(name): _handle_invalid_utf8(value, name) for name, value in kept.items()}
 
 
+def decode_cloudevent_attributes(headers: Mapping[str, str]) -> dict[str, str]:
+    """Percent-decode another producer's ``ce-`` headers (NATS Protocol Binding for CloudEvents, section 3.1.3.2)."""
+    return {
+        name: _handle_invalid_utf8(unquote(value, errors=_LOSSLESS)) if name.lower().startswith("ce-") else value
+        for name, value in headers.items()
+    }
+
+
 def parse_header_block(block: bytes) -> dict[str, str]:
     """Parse a raw header block, which has a version line followed by ``Name: value`` lines. The last value wins."""
     headers = {}

@@ -49,6 +49,9 @@ MAX_BATCH_SPANS: Final = 2
 _MAX_SEARCHED_EVENTS: Final = 5_000  # How many events are searched for a sampled trace.
 
 # Do not use the global propagator: it would also store baggage, which may contain personal data and has no size limit.
+_MESSAGING_SYSTEMS: Final = {"amqp": "rabbitmq", "amqps": "rabbitmq", "sqs": "aws_sqs", "sns": "aws.sns"}
+"""The names that OpenTelemetry's conventions have for the brokers of these URL schemes."""
+
 _PROPAGATOR: Final = TraceContextTextMapPropagator()
 
 # Matches a traceparent whose last hex digit is odd, which means that its "sampled" flag is set. This search is much
@@ -74,7 +77,7 @@ def mark_failed(span: Span, error_type: str, reason: str | None = None) -> None:
 def _name_and_attributes(operation: str, scheme: str, destination: str | None) -> tuple[str, Attributes]:
     """Return a span's name and common attributes. `destination` is None for a batch with several destinations."""
     attributes: Attributes = {
-        "messaging.system": "rabbitmq" if scheme in ("amqp", "amqps") else scheme,
+        "messaging.system": _MESSAGING_SYSTEMS.get(scheme, scheme),
         "messaging.operation.name": operation,
         "messaging.operation.type": operation,
     }

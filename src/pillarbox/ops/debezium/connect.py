@@ -168,7 +168,9 @@ class ConnectClient:
 
 def _is_rebalancing(status: int, text: bytes) -> bool:
     """Return True if the workers are rebalancing. They do that whenever a connector is created or removed."""
-    return status == HTTPStatus.CONFLICT or (status == HTTPStatus.INTERNAL_SERVER_ERROR and b"a rebalance is" in text)
+    if status == HTTPStatus.CONFLICT:
+        return b"already exists" not in text
+    return status == HTTPStatus.INTERNAL_SERVER_ERROR and b"a rebalance is" in text
 
 
 @dataclass(frozen=True, slots=True)

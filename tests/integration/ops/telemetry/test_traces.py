@@ -204,6 +204,12 @@ def test_relay_spans_and_links_are_limited_per_second(spans: Spans) -> None:
         assert sum(len(item.links) + item.dropped_links for item in finished) == 128
 
 
+@pytest.mark.parametrize(("scheme", "system"), [("sqs", "aws_sqs"), ("sns", "aws.sns"), ("nats", "nats")])
+def test_spans_name_the_broker_as_the_conventions_do(spans: Spans, scheme: str, system: str) -> None:
+    SendSpans(scheme).record([traced()], [Confirmed()], 1)
+    assert {item.attributes["messaging.system"] for item in spans.get_finished_spans()} == {system}
+
+
 def test_only_sampled_and_attempted_events_have_a_span(spans: Spans) -> None:
     batch = [traced(TRACEPARENT[:-1] + "0"), traced("1" * 55, "other"), traced(), traced()]
     SendSpans("kafka").record(

@@ -247,3 +247,10 @@ def test_a_hanging_registry_gets_few_requests_and_is_waited_for_only_once(
         with pytest.raises(SchemaLookupError, match="not answered" if schema_id < lookups.MAX_RUNNING else "too many"):
             decode_id(cls, schema_id)
     wait_until(lambda: len(server.requests) == lookups.MAX_RUNNING)
+
+
+def test_an_avro_subject_with_a_context_is_refused() -> None:
+    with pytest.raises(InvalidEventError, match=r"(?s)names a schema context.*/contexts/\.prod\b"):
+        AvroCodec(SCHEMA_V1, MOCK, subject=":.prod:shop.Refund")
+
+    AvroCodec(SCHEMA_V1, MOCK, subject=":.:shop.Refund")  # the default context

@@ -10,9 +10,12 @@ from pillarbox.errors import ConnectorFailedError
 from pillarbox.ops.debezium.connect import ConnectClient
 
 
-def test_request_is_retried_during_a_rebalance_but_not_after_other_server_errors() -> None:
+def test_request_is_retried_during_a_rebalance_but_not_after_other_errors() -> None:
     rebalance = {"error_code": 500, "message": "Request cannot be completed because a rebalance is expected"}
-    responses = iter([(500, rebalance), (409, {}), (200, {"name": "shop"}), (500, {"message": "broken"})])
+    exists = {"error_code": 409, "message": "Connector shop already exists"}
+    responses = iter(
+        [(500, rebalance), (409, {}), (200, {"name": "shop"}), (500, {"message": "broken"}), (409, exists)]
+    )
 
     class Worker(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -26,7 +29,8 @@ def test_request_is_retried_during_a_rebalance_but_not_after_other_server_errors
         connect = ConnectClient(f"http://127.0.0.1:{server.server_port}")
         try:
             assert connect.call("GET", "/connectors/shop/config") == {"name": "shop"}
-            with pytest.raises(ConnectorFailedError, match="broken"):
-                connect.call("GET", "/connectors/shop/config")
+            for problem in ("broken", "already exists"):
+                with pytest.raises(ConnectorFailedError, match=problem):
+                    connect.call("GET", "/connectors/shop/config")
         finally:
             server.shutdown()
