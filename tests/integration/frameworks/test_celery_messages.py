@@ -105,7 +105,7 @@ class Broker:
             "queue by name": lambda: bill(queue="routed"),
             "Queue object": lambda: bill(queue=Queue("urgent", max_priority=10), priority=5),
             "Queue with bindings": lambda: bill(queue=Queue("bound", bindings=bindings, max_length=50)),
-            "callbacks": lambda: bill(link=routed.s(1), link_error=routed.s(2)),
+            "callbacks": lambda: bill(link=routed.s(1).set(task_id="link"), link_error=routed.s(2)),
             "chain": lambda: bill(1, priority=3) | routed.s() | bill(),
             "group": lambda: group(bill(1), routed.s(2), app=self.app),
             "group with options": lambda: group(bill(1), bill(2), app=self.app).set(priority=3, expires=600),
@@ -362,7 +362,7 @@ def test_a_method_that_is_passed_to_delay_sends_its_usual_message(redis: Broker,
         "apply_async with keywords": lambda call: call(bill.apply_async, kwargs={"a": 1}, task_id="order-7"),
         "apply_async with None": lambda call: call(app.tasks["decorated"].apply_async, expires=None),
         "send_task": lambda call: call(app.send_task, "elsewhere", [7], queue="routed", countdown=0.01),
-        "send_task with keywords": lambda call: call(early_send_task, name="routed", args=[7], link=bill.s()),
+        "send_task with keywords": lambda call: call(early_send_task, name="routed", args=[7], link_error=bill.s()),
         "send_task of a local task": lambda call: call(app.send_task, "local", [7]),
     }
     each_call: Any = {name: lambda call=call: call for name, call in calls.items()}
@@ -390,6 +390,31 @@ def test_the_relay_declares_a_queue_object_as_a_worker_does(rabbitmq: Broker, en
     with rabbitmq.app.connection_for_write() as connection:
         connection.Producer().publish("text", exchange="extra", routing_key="audit.new")
         assert queue(connection.default_channel).queue_declare().message_count == 2
+
+
+def test_each_link_of_a_stored_call_has_its_own_task_id_which_a_duplicate_would_repeat() -> None:
+    def find_link_ids(value: Any) -> list[str | None]:
+        if isinstance(value, dict) and value.get("task") == "link":
+            return [value["options"].get("task_id"), *find_link_ids(value["options"])]
+        children = value.values() if isinstance(value, dict) else value if isinstance(value, list) else []
+        return [task_id for child in children for task_id in find_link_ids(child)]
+
+    app = Celery("links", broker="memory://", backend="cache+memory://", set_as_current=False)
+    link, step = app.signature("link"), partial(app.signature, "step")
+    calls = [
+        step(link=link),
+        step(link=[link, app.signature("link", link=link)]),
+        step(link=link | link),
+        step(link=group(link, link, app=app)),
+        step(link=chord([link], link, app=app)),
+        step() | step(link=link),
+        chord([step()], step(link=link), app=app),
+    ]
+    bodies = [json.loads(outgoing.event.payload) for call in calls for outgoing in capture_events(call)[1]]
+
+    task_ids = find_link_ids(bodies)
+    assert len(set(task_ids) - {None}) == len(task_ids) == 12
+    assert "task_id" not in link.options
 
 
 def test_tasks_of_one_message_group_share_an_ordering_key() -> None:
