@@ -9,6 +9,7 @@ import pytest
 from dramatiq.brokers.rabbitmq import RabbitmqBroker
 from dramatiq.brokers.stub import StubBroker
 from dramatiq.middleware import MiddlewareError
+from sentry_sdk.integrations.dramatiq import SentryMiddleware
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
@@ -128,10 +129,29 @@ def test_invalid_calls_raise_errors_that_explain_the_fix(engine):
             send(session, dramatiq.actor(lambda: None, actor_name="unconfigured"))
 
 
+def test_a_middleware_that_may_need_the_request_is_refused_unless_it_only_traces(engine):
+    class Tenant(dramatiq.Middleware):
+        def before_enqueue(self, broker, message, delay):
+            message.options["tenant"] = "the current one"
+
+    reserve = actor_on(StubBroker(), engine)
+    reserve.broker.add_middleware(SentryMiddleware())
+    with Session(engine) as session, session.begin():
+        send(session, reserve, "a")
+
+        reserve.broker.add_middleware(type("Inherited", (Tenant,), {})())
+        with pytest.raises(errors.ConfigError, match=r"(?s)Inherited has before_enqueue.*pillarbox_relay_safe"):
+            send(session, reserve, "b")
+
+        assert session.scalar(text("SELECT COUNT(*) FROM pillarbox_event")) == 1
+
+
 def test_a_middleware_runs_after_the_commit_and_its_refusal_delays_no_other_message(engine):
     seen = set()
 
     class Unique(dramatiq.Middleware):
+        pillarbox_relay_safe = True
+
         def before_enqueue(self, broker, message, delay):
             if message.args in seen:
                 raise MiddlewareError("already queued")

@@ -224,7 +224,8 @@ def test_a_failed_transaction_is_refused(client: Client) -> None:
 
 
 @only(*MYSQL)
-def test_a_call_after_a_caught_deadlock_is_refused(connect: Connect, database: Engine) -> None:
+@pytest.mark.parametrize("autocommit", [True, False])
+def test_a_call_after_a_caught_deadlock_is_refused(connect: Connect, database: Engine, autocommit: bool) -> None:
     def delete(client: Client, row: int) -> bool:
         with suppress(pymysql.OperationalError):
             client.execute(f"DELETE FROM business WHERE id = {row}")
@@ -234,13 +235,32 @@ def test_a_call_after_a_caught_deadlock_is_refused(connect: Connect, database: E
     query(database, "INSERT INTO business VALUES (0), (1)")
     clients = [connect(), connect()]
     for row, client in enumerate(clients):
-        client.connection.begin()
+        client.connection.autocommit(autocommit)
+        if autocommit:
+            client.connection.begin()
         assert delete(client, row)
     with ThreadPoolExecutor(2) as pool:
         victim = clients[list(pool.map(delete, clients, [1, 0])).index(False)]
-    with pytest.raises(errors.NoTransactionError):
+    with pytest.raises(errors.NoTransactionError if autocommit else errors.TransactionAbortedError):
         victim.add()
     assert payloads(database) == []
+
+
+@only(*MYSQL)
+@pytest.mark.parametrize("ending", ["commit", "rollback"])
+def test_a_call_may_follow_a_harmless_error_or_the_end_of_a_transaction(
+    client: Client, database: Engine, ending: str
+) -> None:
+    client.connection.autocommit(False)
+    client.execute("INSERT INTO business VALUES (0)")
+    getattr(client.connection, ending)()
+    client.add()
+
+    with pytest.raises(pymysql.ProgrammingError):
+        client.execute("SELECT * FROM missing")
+    client.add()
+    client.connection.commit()
+    assert len(payloads(database)) == 2
 
 
 @only(*MYSQL)

@@ -128,6 +128,8 @@ def test_the_statement_of_a_handler_that_holds_a_lock_is_hidden(
 
 def test_a_relays_error_that_quotes_a_tasks_arguments_is_hidden(dashboard: DashboardHarness, redis_url: str) -> None:
     class Refuse(dramatiq.Middleware):
+        pillarbox_relay_safe = True
+
         def before_enqueue(self, broker: dramatiq.Broker, message: Any, delay: int) -> None:
             raise MiddlewareError(f"cannot send {message.args}")
 
