@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import datetime
+from datetime import UTC, datetime
 from hashlib import sha256
 from typing import Final, NamedTuple
 
@@ -119,6 +119,17 @@ def advance(connection: Connection, consumer: str, source: str, positions: Mappi
     for log, position in sorted(positions.items()):
         execute(connection, insert, position, consumer, source, log)
         execute(connection, update, position, consumer, source, log, position)
+
+
+def record_start(connection: Connection, consumer: str, source: str, at: datetime) -> None:
+    """Record that the consumer skips what was published before `at`. The row has no log, and the time as its offset."""
+    advance(connection, consumer, source, {"": int(at.timestamp() * 1000)})
+
+
+def read_starts(connection: Connection, consumer: str) -> dict[str, datetime]:
+    """Return the times of `record_start` by source. Revision 1's consumers stored 0, so nothing is earlier."""
+    sql = "SELECT source, next_offset FROM pillarbox_inbox_subscription WHERE consumer = ? AND log_name = ''"
+    return {source: datetime.fromtimestamp(ms / 1000, UTC) for source, ms in execute(connection, sql, consumer)}
 
 
 def forget_positions(connection: Connection) -> None:

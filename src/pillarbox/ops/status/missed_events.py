@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from sqlalchemy import Connection
 
+from pillarbox.core.inbox.gaps import read_starts
 from pillarbox.core.retention.inbox_pruner import REDELIVERY_WINDOW
 from pillarbox.db.queries.deliveries import read_deliveries
 from pillarbox.db.queries.event_rows import read_highest_id
@@ -103,7 +104,8 @@ def _compare(
     gaps = find_gaps(events, received, names)
     suspects = sorted({event for event, _ in gaps})
     deliveries = read_outbox(partial(read_deliveries, events=suspects)) if suspects else []
-    if deliveries is None:
+    starts = read_inbox(partial(read_starts, consumer=consumer.name)) if suspects else {}
+    if deliveries is None or starts is None:
         return None
 
     after, before = sent_between
@@ -112,6 +114,9 @@ def _compare(
         if delivery.state != "SENT" or not delivery.at:
             continue
         if delivery.at >= before or (after and delivery.at < after):
+            continue
+
+        if delivery.at < starts.get(delivery.destination.name, delivery.at):  # skipped by start_at="latest"
             continue
 
         since = gaps.get((delivery.event, delivery.destination))

@@ -95,6 +95,12 @@ def build_verdict(facts: TraceFacts) -> Verdict:
     if applied_by:
         return Verdict("applied", gettext("Published, and handled by {consumers}.", consumers=applied_by), ok=True)
 
+    if skipped_by := ", ".join(consumer.name for consumer in facts.consumers if consumer.is_skipped):
+        summary = gettext(
+            "Published before {consumers} started at the latest event, so it was skipped.", consumers=skipped_by
+        )
+        return Verdict("skipped", summary, ok=True)
+
     summary = gettext("The broker confirmed it. No consumer is known to have handled it.")
     return Verdict("sent", summary, "pillarbox status", unverified=True)
 
@@ -354,6 +360,8 @@ def _consumer_steps(consumer: ConsumerRecord, *, is_erased: bool) -> Iterator[St
         yield Step(None, consumer.name, description, parked.error, outcome)
     elif consumer.is_dropped:
         yield Step(None, consumer.name, gettext("dropped"), outcome="bad")
+    elif consumer.is_skipped:
+        yield Step(None, consumer.name, gettext("skipped: it started at a later event"))
     elif not consumer.applied_at:
         yield Step(None, consumer.name, gettext("no inbox record"), outcome="open")
     elif not consumer.is_discarded:  # Discarding also writes an inbox record.
