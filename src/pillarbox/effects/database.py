@@ -27,6 +27,7 @@ from pillarbox.db.dialects import dialect_of
 from pillarbox.db.errors import parse_url
 from pillarbox.errors import ConfigError, DatabaseBusyError
 from pillarbox.support import test_mode
+from pillarbox.support.handler_scope import separate_transaction
 
 T = TypeVar("T")
 
@@ -80,7 +81,8 @@ class EffectDatabase:
 
         database = self._resolve()
         try:
-            return self._choose_transactions(database).write(work)
+            with separate_transaction():
+                return self._choose_transactions(database).write(work)
         except DatabaseBusyError as error:
             if parse_url(url_of(database)).get_backend_name() != "sqlite":
                 raise

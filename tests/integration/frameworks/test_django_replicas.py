@@ -1,22 +1,32 @@
-"""The Django guide's router, with a replica that never catches up."""
+"""Handlers and tasks read where they write, although the router sends reads to a replica that never catches up."""
 
 from pathlib import Path
 
 from sqlalchemy import NullPool, create_engine, make_url
 
 from services.access import fresh_database
-from tests.support.docs.guides import write_files
 from tests.support.frameworks.django_example import Project, database
 from tests.support.frameworks.serving import count
 
+ROUTER = """
+class ReplicaRouter:
+    def db_for_read(self, model, **hints):
+        return "replica"
+
+    def db_for_write(self, model, **hints):
+        return "default"
+"""
+
 PAY_EACH_ORDER_TEN_TIMES = """
 import django
+from celery import Celery
 from django.core.management import call_command
 from django.db import transaction
 
 django.setup()
 from pillarbox import Event
 from pillarbox.frameworks.django import Consumer, outbox
+from pillarbox.frameworks.django.celery import once
 from shop.models import Order
 
 ledger = Consumer("ledger", sources=["payments"])
@@ -29,8 +39,17 @@ def credit(event):
 
 @ledger.on("paid.slowly", atomic=False)
 def credit_without_a_transaction(event):
-    with transaction.atomic():
-        credit(event)
+    credit(event)
+
+@Celery().task
+@once("tasks")
+def credit_in_a_task():
+    order = Order.objects.get(pk=3)
+    order.total += 1
+    order.save()
+
+for _ in range(10):
+    credit_in_a_task.apply(throw=True)
 
 with transaction.atomic():
     for _ in range(10):
@@ -43,16 +62,16 @@ assert Order.objects.get(pk=1).total == 0, "Other code should still read from th
 """
 
 
-def test_handlers_lose_no_update_with_the_guides_router(postgres_url: str, tmp_path: Path) -> None:
-    write_files("django", tmp_path)
+def test_handlers_and_tasks_lose_no_update(postgres_url: str, tmp_path: Path) -> None:
+    (tmp_path / "routers.py").write_text(ROUTER)
     project = Project(tmp_path, postgres_url)
     project.migrate()
     with create_engine(postgres_url, poolclass=NullPool).begin() as connection:
-        connection.exec_driver_sql("INSERT INTO shop_order (id, total) VALUES (1, 0), (2, 0)")
+        connection.exec_driver_sql("INSERT INTO shop_order (id, total) VALUES (1, 0), (2, 0), (3, 0)")
 
     with fresh_database(postgres_url, template=make_url(postgres_url).database) as replica_url:
         project.settings["DATABASES"]["replica"] = database(replica_url)
         project.settings["DATABASE_ROUTERS"] = ["routers.ReplicaRouter"]
         project.run("-c", PAY_EACH_ORDER_TEN_TIMES)
 
-    assert count(postgres_url, "shop_order WHERE total = 10") == 2
+    assert count(postgres_url, "shop_order WHERE total = 10") == 3

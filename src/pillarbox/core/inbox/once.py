@@ -9,7 +9,7 @@ import inspect
 import os
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, contextmanager
-from functools import update_wrapper
+from functools import partial, update_wrapper
 from typing import Any, Final
 
 from sqlalchemy import Connection, Engine, TwoPhaseTransaction
@@ -20,10 +20,16 @@ from sqlalchemy.orm import Session, SessionTransaction
 from pillarbox.core.inbox.deduplication import Inbox, check_event_id, inbox_connection_of, refuse_unfinished
 from pillarbox.core.inbox.deduplication_sql import finish_records, start_records
 from pillarbox.core.inbox.deferred_commit import DeferredCommit
+from pillarbox.core.inbox.other_connections import allow_if_recorded, guard_task
 from pillarbox.core.inbox.own_schema import find_inbox_table
 from pillarbox.core.inbox.reserved_records import refuse_reserved_records
 from pillarbox.core.inbox.transaction_guard import TransactionGuard
-from pillarbox.db.drivers.private_sqlalchemy import get_transactions_to_commit
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.drivers.private_sqlalchemy import (
+    get_session_connections,
+    get_transactions_to_commit,
+    session_has_opened,
+)
 from pillarbox.errors import InvalidConsumerError, InvalidHandlerError, PartialCommitError, SessionTypeError
 from pillarbox.support import faultpoints
 from pillarbox.support.introspection import signature_of
@@ -177,6 +183,7 @@ class OnceHandler:
         Raises:
             HandlerEndedTransactionError: The block rolled back or tried to end the transaction (PB-043).
             PartialCommitError: This call or an earlier one has committed only part of its work (PB-054).
+            SecondConnectionError: The block tried to write to the same database on another connection (PB-064).
         """
         if isinstance(session, ShardedSession):
             raise InvalidConsumerError(
@@ -185,7 +192,11 @@ class OnceHandler:
             )
 
         records = OnceRecords(self._inbox.consumer, ids)
-        with records.report_partial_commit(lambda: self._connect(session)), self._connect(session) as connection:
+        with (
+            allow_if_recorded(bool(ids)),
+            records.report_partial_commit(lambda: self._connect(session)),
+            self._connect(session) as connection,
+        ):
             records.start(connection)
             if ids and not records.new_ids:
                 yield []
@@ -193,16 +204,20 @@ class OnceHandler:
 
             guard = TransactionGuard(connection)
             commit = DeferredCommit(session, guard, self._name)
+            get_connections = partial(get_session_connections, commit.transaction)
+            is_pooled = dialect_of(connection).has_server and session_has_opened(commit.transaction, connection)
             try:
-                with commit.protect():
+                with guard_task(self._name, connection.engine, get_connections, has_record=bool(ids)), commit.protect():
                     yield records.new_ids
+
+                records.finish(connection)
+                faultpoints.reach("consumer.after-handler")
+                _commit_connections(commit.transaction)
             finally:
-                if guard.left_open:
+                is_unclean = guard.has_running_statement or (is_pooled and guard.state.outlasts_transaction)
+                if (guard.left_open or is_unclean) and not connection.closed:
                     connection.invalidate()
 
-            records.finish(connection)
-            faultpoints.reach("consumer.after-handler")
-            _commit_connections(commit.transaction)
             commit.end(committed=True)
             faultpoints.reach("consumer.after-commit")
 

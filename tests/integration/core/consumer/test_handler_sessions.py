@@ -17,7 +17,6 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker, with_loader_cr
 from pillarbox import Consumer, Event, Inbox, Outbox, Pillarbox, PillarboxError, Received, after_commit
 from pillarbox.core.inbox.once import OnceHandler
 from pillarbox.db.schema import outbox_event
-from pillarbox.errors import PillarboxWarning
 from pillarbox.testing import OutboxRecorder
 from pillarbox_lab.conformance.consumer_harness import Thing, effect, write_effect
 from services.access import unique
@@ -259,11 +258,15 @@ def test_after_commit_listener_reads_unchanged_rows_without_a_new_transaction(
 ) -> None:
     rows, seen = list[Any](), list[object]()
 
-    @listens_for(service.session_class, "after_commit")
     def index(session: Session) -> None:
         seen.append(([row.note for row in rows], session.bind.in_transaction()))
 
+    if not writes_later:  # With a listener, the later write would fail the attempt.
+        listen(service.session_class, "after_commit", index)
+
     def work(session: Session, event: Received[Thing]) -> None:
+        if writes_later:
+            after_commit(session, lambda: index(session))
         rows.append(Note(event_id="", note="saved"))
         session.add_all(rows)
         session.commit()
@@ -354,13 +357,12 @@ def test_payload_that_a_failed_batch_has_flushed_is_inserted_again(service: Serv
 
 
 @on_sync_drivers
-def test_second_commit_causes_a_warning_if_the_session_has_after_commit_listeners(service: Service) -> None:
+def test_second_commit_fails_if_after_commit_listeners_would_miss_the_first(service: Service) -> None:
     calls = []
-    listen(service.sessions, "before_commit", lambda session: calls.append("before"))
     listen(service.sessions, "after_commit", lambda session: calls.append("after"))
-    with pytest.warns(PillarboxWarning, match="commits more than once"):
-        service.consume(service.consumer(lambda session, event: (save(session, "1"), save(session, "2"))))
-    assert calls == ["before", "before", "after"]
+    consumer = service.consume(service.consumer(lambda session, event: (save(session, "1"), save(session, "2"))))
+    (dead,) = service.harness.dead_letters(consumer)
+    assert ("only the final values" in dead.error, calls, service.harness.notes()) == (True, [], [])
 
 
 @on_sync_drivers
@@ -495,11 +497,13 @@ def test_sessionmaker_may_get_its_engine_later_but_a_scoped_session_is_refused()
 
 @pytest.mark.parametrize("first_is_atomic", [True, False])
 def test_one_event_type_cannot_have_handlers_with_and_without_a_transaction(first_is_atomic: bool) -> None:
+    def send_email(event: Received) -> None: ...
+
     consumer = Consumer("stock", database="sqlite://", broker="database", sources=["orders"])
     consumer.on("order.placed", atomic=first_is_atomic)(lambda event: None)
     consumer.on("order.paid", atomic=not first_is_atomic)(lambda event: None)
     with pytest.raises(PillarboxError, match=r"PB-040.*follow-up event.*second consumer.*start_at"):
-        consumer.on("order.placed", atomic=not first_is_atomic)(lambda event: None)
+        consumer.on("order.placed", atomic=not first_is_atomic)(send_email)
 
 
 # Tests that roll back

@@ -81,10 +81,11 @@ class Worker:
 
         if batched:
             handler = handle_batch if atomic else lambda events: handle_batch(events, None)
-            self.consumer.on_batch(event_type)(handler)
         else:
             handler = handle if atomic else lambda received: handle(received, None)
-            self.consumer.on(event_type)(handler)
+
+        handler.__qualname__ = name
+        (self.consumer.on_batch if batched else self.consumer.on)(event_type)(handler)
 
     def decode(self, event_id: str, key: str = "k", event_type: str = "created") -> DecodedEvent:
         headers = {ID: event_id, TYPE: event_type, OCCURRED_AT: "2026-01-01T00:00:00Z"}

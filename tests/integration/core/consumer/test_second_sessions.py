@@ -2,39 +2,29 @@
 
 import asyncio
 import threading
-import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import copy_context
-from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import NullPool, StaticPool, create_engine, select, text
+from sqlalchemy import StaticPool, create_engine, select, text
 from sqlalchemy.event import listen
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, close_all_sessions, scoped_session
 
-from pillarbox import Consumer, Event, Outbox, PillarboxError, Received
-from pillarbox.errors import PillarboxWarning
+from pillarbox import Consumer, Event, Outbox, PillarboxError, Received, separate_transaction
 from pillarbox.testing import OutboxRecorder
 from pillarbox_lab.conformance.consumer_harness import WAIT, Thing, write_effect
 from tests.support.consumer import any_driver
 from tests.support.consumer.any_driver import Service
 from tests.support.consumer.notes import Note, on_async_drivers, on_sync_servers, save
+from tests.support.consumer.stored_functions import writing_function
 
 driver, database, service = any_driver.driver, any_driver.database, any_driver.service
 
 on_each_database = pytest.mark.matrix("each_case_and_database")
-
-
-@pytest.fixture(autouse=True)
-def warned() -> Iterator[Callable[[], list[str]]]:
-    """Return a function that lists Pillarbox's warnings. Python's own filter for repeated warnings is off."""
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        yield lambda: [str(warning.message) for warning in caught if warning.category is PillarboxWarning]
 
 
 @pytest.fixture
@@ -44,62 +34,19 @@ def scoped(service: Service) -> Iterator[scoped_session[Session]]:
 
 
 def create_consumer(service: Service, work: Callable[[Received[Thing]], object], *, atomic: bool = True) -> Consumer:
-    """Create a consumer with one worker. Its handler ignores the session, if it has one."""
+    """Create a consumer with one worker. Its handler ignores its session, and may write through others."""
     consumer = service.harness.consumer(database=service.sessions, workers=1)
 
     @consumer.on("thing.happened", atomic=atomic)
     def handle(event: Received[Thing]) -> None:
-        work(event)
+        with separate_transaction():
+            work(event)
 
     return consumer
 
 
 def list_codes(service: Service, consumer: Consumer) -> list[str]:
     return [dead.error.partition("[")[2][:6] for dead in service.harness.dead_letters(consumer)]
-
-
-# The warning
-
-
-@on_sync_servers
-@on_each_database
-def test_second_session_commits_separately_and_causes_one_warning_for_each_handler(
-    service: Service, warned: Any
-) -> None:
-    other_engine = create_engine(service.engine.url, poolclass=NullPool)
-    consumer = service.harness.consumer(database=service.sessions)
-
-    @consumer.on("thing.happened")
-    def audit(event: Received[Thing], session: Session) -> None:
-        with service.sessions() as second:
-            save(second, "audit")
-
-    @consumer.on("thing.happened")
-    def read(event: Received[Thing], session: Session) -> None:
-        with Session(other_engine) as second:
-            second.execute(select(Note))
-        assert event.attempt == 2
-
-    service.consume(service.consume(consumer, 2))
-    assert service.harness.notes() == ["audit"] * 6
-    assert sorted(message.split("'")[1].rpartition(".")[2] for message in warned()) == ["audit", "read"]
-
-
-@on_sync_servers
-def test_no_warning_without_a_transaction_after_the_commit_or_for_another_database(
-    service: Service, warned: Any, tmp_path: Path
-) -> None:
-    def read(engine: Any) -> None:
-        with Session(engine) as second:
-            second.execute(text("SELECT 1"))
-
-    listen(service.sessions, "after_commit", lambda _: read(service.engine))
-    other_database = create_engine(f"sqlite:///{tmp_path}/other.db", poolclass=NullPool)
-    with_transaction = service.consume(create_consumer(service, lambda _: read(other_database)))
-    without = create_consumer(service, lambda _: read(service.engine), atomic=False)
-    with without.start() as running:
-        service.harness.wait_until_finished(running, without, 1)
-    assert (with_transaction.stats.applied, without.stats.applied, warned()) == (1, 1, [])
 
 
 # Uncommitted writes
@@ -119,11 +66,21 @@ def test_write_that_nobody_commits_fails_the_attempt_and_a_middleware_can_commit
     @contextmanager
     def commit(_call: object) -> Iterator[None]:
         yield
-        scoped.commit()
+        with separate_transaction():
+            scoped.commit()
 
     service.harness.act(consumer, "replay", service.harness.dead_letters(consumer)[0].event_id)
     service.consume(consumer, 0)
     assert (service.harness.notes(), service.harness.inbox_count(consumer)) == (["saved"], 1)
+
+
+@on_sync_servers
+@on_each_database
+@pytest.mark.parametrize("atomic", [True, False], ids=["with a transaction", "without a transaction"])
+def test_write_of_a_stored_function_is_not_rolled_back_silently(service: Service, scoped: Any, atomic: bool) -> None:
+    with writing_function(service.harness.database) as call:
+        consumer = service.consume(create_consumer(service, lambda _: scoped.execute(text(call)), atomic=atomic))
+    assert (list_codes(service, consumer), service.harness.notes()) == (["PB-061"], [])
 
 
 WRITES: dict[str, Callable[[Any, Any], object]] = {
@@ -162,7 +119,8 @@ def test_write_is_noticed_in_a_transaction_that_a_listener_has_begun_between_cal
         if event.attempt == 1:
             listen(session, "after_rollback", lambda _: scoped.execute(select(Note)))
             raise TimeoutError
-        write_effect(scoped, event.id)
+        with separate_transaction():
+            write_effect(scoped, event.id)
 
     assert list_codes(service, service.consume(service.consumer(work, workers=1))) == ["PB-061"]
 
@@ -226,7 +184,8 @@ def test_async_write_that_nobody_commits_is_rolled_back(service: Service, atomic
     @consumer.on("thing.happened", atomic=atomic)
     async def handle(event: Received[Thing]) -> None:
         sessions.append(scoped())
-        await scoped().run_sync(write_effect, event.id)
+        with separate_transaction():
+            await scoped().run_sync(write_effect, event.id)
 
     assert list_codes(service, service.consume(consumer)) == ["PB-061"]
     assert [session.in_transaction() for session in sessions] == [False] * (3 if atomic else 1)
@@ -331,7 +290,8 @@ def test_async_transaction_ends_without_expiring_a_cached_object(service: Servic
             seen.append((second.in_transaction(), rows[0].note))
             await second.close()
         else:
-            rows.append(await second.run_sync(save, "cached"))
+            with separate_transaction():
+                rows.append(await second.run_sync(save, "cached"))
 
     service.consume(consumer, 2)
     assert seen == [(False, "cached")]
@@ -413,7 +373,8 @@ def test_background_task_keeps_its_session(service: Service, opened_by: str) -> 
         second = service.sessions()
         if opened_by == "handler":
             second.add(Note(event_id="", note="job"))
-        jobs.append(asyncio.create_task(run_job(second)))
+        with separate_transaction():
+            jobs.append(asyncio.create_task(run_job(second)))
         await has_written.wait()
 
     assert service.consume(consumer, 2).stats.retried == 0
@@ -422,9 +383,7 @@ def test_background_task_keeps_its_session(service: Service, opened_by: str) -> 
 
 @on_sync_servers
 @pytest.mark.parametrize("route", ["bind", "get_bind"])
-def test_session_on_the_handlers_connection_is_part_of_its_transaction(
-    service: Service, warned: Any, route: str
-) -> None:
+def test_session_on_the_handlers_connection_is_part_of_its_transaction(service: Service, route: str) -> None:
     def work(session: Session, event: Received[Thing]) -> None:
         class JoinedSession(Session):
             def get_bind(self, *_args: Any, **_kwargs: Any) -> Any:
@@ -433,7 +392,7 @@ def test_session_on_the_handlers_connection_is_part_of_its_transaction(
         write_effect(Session(session.connection()) if route == "bind" else JoinedSession(), event.id, "saved")
 
     service.consume(service.consumer(work))
-    assert (service.harness.notes(), warned()) == (["saved"], [])
+    assert service.harness.notes() == ["saved"]
 
 
 @on_sync_servers

@@ -443,18 +443,30 @@ def test_write_after_a_commit_is_refused_if_a_listener_would_replace_its_collect
         add(session)
 
 
-@pytest.mark.filterwarnings("ignore:.*commits more than once")
-def test_second_commit_is_allowed_if_listeners_only_add_to_their_collected_changes(session: Session) -> None:
-    indexed = list[str]()
-    listen(session, "after_flush", lambda *_: session.info.setdefault("new", []).extend(session.new))
-    listen(session, "after_commit", lambda _: indexed.extend(row.note for row in session.info.pop("new")))
+@pytest.mark.parametrize("ending", [Session.commit, Session.flush])
+def test_write_after_a_commit_is_refused_if_listeners_would_miss_its_values(session: Session, ending: Step) -> None:
+    listen(session, "after_commit", lambda _: None)
+
+    def commit_and_write() -> None:
+        add(session, "first")
+        session.commit()
+        add(session, "second")
+        ending(session)
+
+    with pytest.raises(HandlerEndedTransactionError, match="only the final values"), run_handler(session):
+        commit_and_write()
+
+
+def test_second_commit_without_a_write_is_allowed_with_listeners(session: Session) -> None:
+    calls = list[Session]()
+    listen(session, "after_commit", calls.append)
 
     with run_handler(session):
-        for note in ("first", "second"):
-            add(session, note)
-            session.commit()
+        add(session)
+        session.commit()
+        session.commit()
 
-    assert indexed == ["first", "second"]
+    assert calls == [session]
 
 
 def test_second_commit_is_allowed_if_no_listener_runs_after_a_commit(session: Session, connection: Connection) -> None:
@@ -468,9 +480,8 @@ def test_second_commit_is_allowed_if_no_listener_runs_after_a_commit(session: Se
     assert read_notes(connection) == ["first", "second"]
 
 
-@pytest.mark.filterwarnings("ignore:.*after_commit listeners do not run")
 def test_single_value_in_info_does_not_count_as_collected_changes(session: Session, connection: Connection) -> None:
-    listen(session, "after_commit", lambda _: None)
+    listen(session, "after_transaction_end", lambda *_: None)
 
     with run_handler(session):
         session.info["tenant"] = "north"

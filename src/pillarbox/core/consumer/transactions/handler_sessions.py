@@ -18,6 +18,7 @@ from pillarbox.db.application.sessions import same_engine
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.errors import mask_database_url
 from pillarbox.errors import EngineMismatchError, InvalidHandlerError
+from pillarbox.support.handler_scope import HandlerScope
 
 DatabaseArgument: TypeAlias = "Database | SessionMaker | Callable[[], Database | SessionMaker | HandlerDatabase]"
 """The ``database`` argument of ``Pillarbox`` and ``Consumer``. `HandlerDatabase` is for internal use."""
@@ -76,8 +77,8 @@ class HandlerSessions:
 
         return session
 
-    def join_transaction(self, session: Session, guard: TransactionGuard) -> None:
-        """Make a new session use the open transaction of the guarded connection, and no other.
+    def join_transaction(self, session: Session, guard: TransactionGuard, scope: HandlerScope) -> None:
+        """Make a new session use the open transaction of the guarded connection, and no other, during one call.
 
         The session takes the connection on first use, so that its ``after_begin`` listeners run inside the middleware.
         """
@@ -88,9 +89,11 @@ class HandlerSessions:
         get_connection = session.connection
 
         def get_bind(*args: Any, **kwargs: Any) -> Connection:
+            scope.check_usable()
             return self._replace_bind(choose_bind(*args, **kwargs), guard)
 
         def connection(bind_arguments: dict[str, Any] | None = None, *args: Any, **kwargs: Any) -> Connection:
+            scope.check_usable()
             if bind_arguments and bind_arguments.get("bind") is not None:  # SQLAlchemy would not call get_bind().
                 bind_arguments = {"bind": self._replace_bind(bind_arguments["bind"], guard)}
 
@@ -103,7 +106,7 @@ class HandlerSessions:
     def _replace_bind(self, chosen: Engine | Connection, guard: TransactionGuard) -> Connection:
         """Return the handler's connection instead of the consumer's engine. Any other engine fails the attempt."""
         connection = guard.connection
-        if chosen is connection:
+        if chosen == connection:
             return connection
 
         own_engines = [engine for engine in (connection.engine, self._configured) if isinstance(engine, Engine)]
@@ -121,7 +124,7 @@ class HandlerSessions:
 
 def close_session(session: Session) -> None:
     """Close a session, and remove the reference cycles of `HandlerSessions.join_transaction`."""
-    session.close()
+    session.close()  # If this fails, `get_bind` must keep refusing.
     del session.get_bind, session.connection
 
 

@@ -1,0 +1,103 @@
+"""Django's handlers and tasks cannot write on another connection by accident, or leave state on their own."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.frameworks.django_example import Project, database, run_script
+
+SCRIPT = """
+import asyncio
+from contextlib import suppress
+
+from asgiref.sync import async_to_sync
+from celery import Celery
+from django.db import connection, transaction
+
+from pillarbox import ConsumerSettings, Event, FailurePolicy, RetryPolicy, separate_transaction
+from pillarbox.errors import SecondConnectionError
+from pillarbox.frameworks.django import Consumer, outbox
+from pillarbox.frameworks.django.celery import once
+from shop.models import Order
+
+SET, IS_SET = {
+    "postgresql": ("SET app.tenant = 'acme'", "SELECT current_setting('app.tenant', true) = 'acme'"),
+    "mysql": ("SET @tenant = 'acme'", "SELECT @tenant IS NOT NULL"),
+}[connection.vendor]
+inherited = []
+
+def select_tenant():
+    with connection.cursor() as cursor:
+        cursor.execute(IS_SET)
+        inherited.append(bool(cursor.fetchone()[0]))
+        cursor.execute(SET)
+
+def add_event():
+    with transaction.atomic():
+        outbox.add(Event({}, type="late"), to="other")
+
+def audit():
+    with separate_transaction():
+        Order.objects.using("audit").create(total=2)
+
+REFUSED = {
+    "asyncio.run": lambda: asyncio.run(Order.objects.acreate(total=0)),
+    "to_thread": lambda: asyncio.run(asyncio.to_thread(Order.objects.create, total=0)),
+    "alias": lambda: Order.objects.using("audit").create(total=0),
+    "event": lambda: asyncio.run(asyncio.to_thread(add_event)),
+}
+ALLOWED = {
+    "async_to_sync": lambda: async_to_sync(Order.objects.acreate)(total=1),
+    "audit": audit,
+    "on_commit": lambda: transaction.on_commit(lambda: Order.objects.using("audit").create(total=3)),
+    "read": lambda: asyncio.run(Order.objects.acount()),
+}
+
+def work(name):
+    select_tenant()
+    with suppress(SecondConnectionError):
+        (REFUSED | ALLOWED)[name]()
+
+consumer = Consumer(
+    "ledger",
+    sources=["payments"],
+    settings=ConsumerSettings(workers=1),
+    failures=FailurePolicy(retry=RetryPolicy(max_attempts=1)),
+)
+
+@consumer.on("paid")
+def handle(event):
+    work(event.key)
+
+@consumer.on("mailed", atomic=False)
+def handle_without_a_transaction(event):
+    select_tenant()
+
+with transaction.atomic():
+    for name in REFUSED | ALLOWED:
+        outbox.add(Event({}, type="mailed"), to="payments")
+        outbox.add(Event({}, type="paid", key=name), to="payments")
+call_command("pillarbox", "relay", "--until-empty")
+with consumer.start() as running:
+    running.wait_until(lambda: running.stats.applied + running.stats.dead == 16, 60)
+
+with connection.cursor() as cursor:
+    cursor.execute("SELECT COUNT(*) FROM pillarbox_inbox_parked WHERE error LIKE '%PB-064%'")
+    assert (cursor.fetchone()[0], running.stats.dead) == (4, 4)
+
+task = Celery().task(once("tasks")(work))
+outcomes = [type(task.apply([name]).result) for name in REFUSED | ALLOWED]
+assert outcomes == [SecondConnectionError] * 4 + [type(None)] * 4, outcomes
+
+totals = sorted(Order.objects.values_list("total", flat=True))
+assert totals == [1, 1, 2, 2, 3, 3], totals
+assert inherited == [False] * 24, inherited
+"""
+
+
+@pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
+def test_each_write_is_refused_or_happens_once_and_no_setting_is_inherited(database_url: str, tmp_path: Path) -> None:
+    project = Project(tmp_path, database_url)
+    project.migrate()
+    project.settings["DATABASES"]["audit"] = database(database_url)
+    run_script(project, SCRIPT)
