@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from functools import partial
 from typing import Any
 
@@ -58,13 +59,15 @@ def _keep_order_and_commit(db: Any, commit: Callable[[], None]) -> None:
 
 
 def _keep_order(db: Any) -> None:
-    calls = list(_find_calls(db))[::-1]
+    newest_first: list[AddCall] = []
     for totals in _find_totals(db):
+        newest_first += totals.add_calls
         totals.add_calls.clear()  # If autocommit is off, Django keeps the callbacks after the commit.
 
-    if any(call.precedes_write for call in calls):
-        with db.cursor() as cursor:
-            ordering.keep_order(CursorExecutor(cursor), calls)
+    if newest_first and newest_first[-1].precedes_write:
+        # The driver's own cursor is faster, and keeps these statements out of `assertNumQueries`.
+        with db.wrap_database_errors, closing(db.connection.cursor()) as cursor:
+            ordering.keep_order(CursorExecutor(cursor), newest_first[::-1])
 
 
 def _roll_back(db: Any) -> None:

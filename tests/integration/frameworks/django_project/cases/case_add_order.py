@@ -3,18 +3,20 @@
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from unittest import skipIf
+from unittest.mock import patch
 
 import pytest
 from asgiref.sync import sync_to_async
-from django.db import connection, connections, transaction
+from django.db import ProgrammingError, connection, connections, transaction
 from django.db.transaction import atomic
 from django.test import TransactionTestCase
 from shop.models import Order
 
 from pillarbox import Event
+from pillarbox.core.outbox.sql import overtaking
 from pillarbox.frameworks.django import clear_tables, outbox
 
-from .case_adding import column, failing_statements
+from .case_adding import column
 
 
 def add(name):
@@ -29,6 +31,10 @@ def overtake():
 
     with ThreadPoolExecutor() as executor:
         executor.submit(write).result()
+
+
+def failing_check():
+    return patch.object(overtaking, "move_if_overtaken", side_effect=TimeoutError)
 
 
 def queued():
@@ -79,14 +85,23 @@ class Overtaking(TransactionTestCase):
 
     def test_a_block_that_saves_first_runs_no_further_statement(self):
         self.add_and_save()
-        with failing_statements("event_key = "), atomic():
+        with failing_check(), atomic():
             self.order.save()
             add("last")
 
         assert queued() == ["other", "mine", "last"]
 
+    def test_an_error_of_the_driver_is_raised_as_djangos(self):
+        def fail(executor, _own):
+            executor.fetch_all("SELECT id FROM no_such_table", ())
+
+        with pytest.raises(ProgrammingError), patch.object(overtaking, "move_if_overtaken", fail):
+            self.add_and_save()
+
+        assert Order.objects.get().total == 2
+
     def test_a_failed_move_rolls_the_block_back(self):
-        with pytest.raises(TimeoutError), failing_statements("new_id"):
+        with pytest.raises(TimeoutError), failing_check():
             self.add_and_save()
 
         assert (Order.objects.get().total, column("SELECT event_type FROM pillarbox_event")) == (2, ["other"])
