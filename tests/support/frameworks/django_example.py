@@ -62,7 +62,7 @@ class Project:
         return process([sys.executable, *arguments], **self._process_options(), **options)
 
     def _process_options(self) -> dict[str, Any]:
-        path = [str(EXAMPLE), str(ROOT / "tests/integration/frameworks/django_project")]
+        path = [str(EXAMPLE), str(ROOT / "tests/integration/frameworks/django_project"), str(ROOT)]
         env = {
             "DJANGO_SETTINGS_MODULE": "case_settings",
             "CASE": json.dumps({"driver": self.driver, "settings": self.settings}),
