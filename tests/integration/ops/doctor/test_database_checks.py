@@ -31,6 +31,11 @@ def test_orders_committed_separately_from_their_events_are_detected(doctor: Doct
     result = doctor.assert_verdict("atomic-writes", "warn", "57 ", **since)
     assert (": 57, 58, 59" if doctor.postgres else "3 wrote no other table") in evidence_text(result)
 
+    assert any("session.begin()" in evidence.fix for evidence in result.evidence)
+    doctor.execute("CREATE TABLE django_migrations (id INT PRIMARY KEY)")
+    result = doctor.assert_verdict("atomic-writes", "warn", **since)
+    assert any("transaction.atomic()" in evidence.fix for evidence in result.evidence)
+
     # Pruning and later updates of a row must not be reported.
     since = doctor.binlog_options()
     doctor.execute("DELETE FROM pillarbox_event WHERE id = 1", "UPDATE orders SET state = 1")
@@ -132,6 +137,8 @@ def test_changes_to_prefixed_postgres_tables_are_detected_and_fixed(postgres_url
     with doctor.engine.begin() as connection:
         doctor.outbox.add_all(connection, [Event({}, type="placed")] * 1_001, to="orders")
     doctor.assert_verdict("small-transactions", "warn", "1,001 events")
+    doctor.execute("CREATE TABLE django_migrations (id INT PRIMARY KEY)")
+    assert "transaction.atomic()" in doctor.assert_verdict("small-transactions", "warn").evidence[0].fix
     doctor.engine.dispose()
 
 
@@ -271,7 +278,7 @@ def test_suggested_grants_are_sufficient_for_writer_relay_and_consumer(doctor: D
         roles = {"writer": writer[0], "relay": relay[0], "consumer": reader[0]}
         result = doctor.assert_verdict("privileges", "fail", roles=roles)
         doctor.apply_fix(result)
-        doctor.execute(f"GRANT DELETE ON pillarbox_event TO {writer[0]}")
+        doctor.execute(f"GRANT DELETE ON pillarbox_ready TO {writer[0]}")
         doctor.apply_fix(doctor.assert_verdict("privileges", "warn", "more privileges", roles=roles))
         doctor.assert_verdict("privileges", "pass", roles=roles)
 
@@ -293,6 +300,17 @@ def test_suggested_grants_are_sufficient_for_writer_relay_and_consumer(doctor: D
     doctor.assert_verdict("broker-confirms", "warn", "0 of the newest 1")
     with doctor.engine.connect() as connection:
         doctor.assert_verdict("privileges", "warn", roles={"relay": connection.scalar(text("SELECT CURRENT_USER"))})
+
+
+@on_servers
+def test_a_writer_that_cannot_move_an_overtaken_event_gets_the_grant(doctor: DoctorHarness) -> None:
+    with doctor.user() as (name, _):
+        doctor.apply_fix(doctor.assert_verdict("privileges", "fail", roles={"writer": name}))
+        doctor.execute(f"REVOKE UPDATE ON pillarbox_ready FROM {name}")
+        doctor.execute(f"REVOKE {'UPDATE' if doctor.postgres else 'DELETE'} ON pillarbox_event FROM {name}")
+
+        doctor.apply_fix(doctor.assert_verdict("privileges", "warn", "PB-037", roles={"writer": name}))
+        doctor.assert_verdict("privileges", "pass", roles={"writer": name})
 
 
 @on_servers
