@@ -66,6 +66,8 @@ def create_unlike_items(count: int) -> list[Any]:
         Batch(items=[Changes(name="a"), 7, Changes(name="b"), Changes(age=1, name=None, email=None), Changes()]),
         Batch(by_email={"a@example.com": Changes(name="a"), "": Changes(email=None)}),
         Batch(items=[Changes(age=1)] * 15_000),
+        RootModel[list[Batch]]([Batch(first=each) for each in [Changes(age=1)] * 5 + [Changes(name="a")] * 5]),
+        RootModel[list[Batch]]([Batch(items=[each]) for each in [Changes(age=1)] * 5 + [Changes(name="a")] * 5]),
         Batch(items=create_unlike_items(5_000)),
         RootModel[list[Changes]]([Changes(name="a"), Changes()]),
     ],
