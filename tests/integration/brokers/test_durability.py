@@ -11,7 +11,7 @@ from dramatiq.brokers.redis import RedisBroker
 
 from pillarbox import Exchange, RelaySettings, Topic, relay_for
 from pillarbox.brokers import Confirmed, Outcome, Publisher, Rejected
-from pillarbox.brokers.tasks import publisher as task_publisher
+from pillarbox.brokers.tasks import redis_guard
 from pillarbox.brokers.tasks.discovery import load_applications
 from pillarbox.core.relay import Relay
 from pillarbox.frameworks.celery import delay
@@ -109,10 +109,10 @@ def test_tasks_are_sent_to_a_default_redis_if_the_risk_is_accepted(
 
 
 def test_a_change_of_redis_is_noticed_on_an_open_connection(redis: OwnRedis, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(task_publisher, "_REDIS_CHECK_SECONDS", 0.0)
+    monkeypatch.setattr(redis_guard, "_REDIS_CHECK_SECONDS", 0.0)
     with create_app(redis.url) as app:
         (application,) = load_applications([app]).values()
-        with closing(task_publisher.TaskPublisher(application, timeout=30)) as publisher:
+        with closing(redis_guard.TaskPublisher(application, timeout=30)) as publisher:
             assert publisher.publish([create_task(app)]) == [Confirmed()]
             redis.client.config_set("appendonly", "no")
             (outcome,) = publisher.publish([create_task(app)])
