@@ -13,6 +13,7 @@ from pillarbox import Exchange, RelaySettings, Topic, relay_for
 from pillarbox.brokers import Confirmed, Outcome, Publisher, Rejected
 from pillarbox.brokers.tasks import redis_guard
 from pillarbox.brokers.tasks.discovery import load_applications
+from pillarbox.brokers.tasks.publisher import TaskPublisher
 from pillarbox.core.relay import Relay
 from pillarbox.frameworks.celery import delay
 from pillarbox.frameworks.dramatiq import configure, send
@@ -112,7 +113,7 @@ def test_a_change_of_redis_is_noticed_on_an_open_connection(redis: OwnRedis, mon
     monkeypatch.setattr(redis_guard, "_REDIS_CHECK_SECONDS", 0.0)
     with create_app(redis.url) as app:
         (application,) = load_applications([app]).values()
-        with closing(redis_guard.TaskPublisher(application, timeout=30)) as publisher:
+        with closing(TaskPublisher(application, timeout=30)) as publisher:
             assert publisher.publish([create_task(app)]) == [Confirmed()]
             redis.client.config_set("appendonly", "no")
             (outcome,) = publisher.publish([create_task(app)])
