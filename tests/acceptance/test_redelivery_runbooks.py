@@ -179,9 +179,11 @@ def test_a_period_is_processed_again_in_order(deployment: Deployment) -> None:
     ((start,),) = deployment.shop.rows(
         f"SELECT MIN(applied_at) FROM pillarbox_inbox_event WHERE applied_at > '{last_good}'"
     )
-    (delete,) = re.findall(r"`(DELETE [^`]*)`", runbook("reprocess"))
-    deployment.shop.execute(delete.replace("NAME", deployment.name).replace("TIME", str(start)))
-    deployment.requeue_as_in("reprocess")
+    unread = deployment.add(1)
     deployment.publish()
-    deployment.consume(len(good + bad + bad))
-    assert deployment.applied_by_key() == by_key(good + bad + bad)
+    result = deployment.inline.run(
+        "reprocess", deployment.name, "--since", str(start), "--yes", env=deployment.shop.env
+    )
+    assert result.code == 0, result.err
+    deployment.consume(len(good + bad + bad + unread))
+    assert deployment.applied_by_key() == by_key(good + bad + bad + unread)

@@ -14,7 +14,6 @@ from starlette.testclient import TestClient
 from pillarbox import Consumer, Event, Outbox, Received, install, relay_for
 from pillarbox.core.inbox import heartbeats
 from pillarbox.ops.dashboard import Dashboard
-from pillarbox.ops.status.diagnose import runbook
 from pillarbox.ops.status.wiring import open_monitor
 from pillarbox.support.config import Config
 from services.access import fresh_database, unique
@@ -227,23 +226,13 @@ def test_reconcile_says_first_that_ghosts_may_be_another_services_events(service
 
 
 @pytest.mark.long
-def test_the_reprocess_runbook_counts_the_deleted_records(services: Services, inline: Inline) -> None:
-    (sentence,) = re.findall(r"Count the events [^.]+", runbook("reprocess"))
-    kinds = re.findall(r"`(\w+)`", sentence)
-    newest = [list_event_ids(shop)[-1] for shop in (services.orders, services.payments)]
-    services.orders.execute(f"DELETE FROM pillarbox_inbox_event WHERE event_id IN {tuple(newest)}")
-    command = ["reconcile", "--since", "2000-01-01", "--grace", "0", "--out", "again.jsonl", "--json"]
-    for topic in services.topics:
-        command += ["--consumer", f"{services.checkout}={topic}"]
+def test_reprocess_finds_the_events_of_both_services(services: Services, inline: Inline) -> None:
+    handled = sorted(services.handled)
 
-    alone = inline.run(*command, "--database", services.orders.database, env=services.orders.env).json["found"]
-    together = inline.run(*command).json["found"]
+    assert inline.run("reprocess", services.checkout, "--since", "1h", "--yes", "--json").json["events"] == 6
 
-    assert sum(alone.get(kind, 0) for kind in kinds) == 1
-    assert sum(together.get(kind, 0) for kind in kinds) == 2
-    inline.run("requeue", "--include-unapplied", "--file", "again.jsonl", "--yes")
-    services.work(until_handled=8)
-    assert sorted(services.handled[6:]) == sorted(newest)
+    services.work(until_handled=12)
+    assert sorted(services.handled[6:]) == handled
 
 
 def run_on_orders_alone(services: Services, inline: Inline, *arguments: str) -> str:

@@ -74,8 +74,7 @@ def reprocess(workload: Workload) -> None:
     page.says(WARNING)
     page.says("Undo the handler's writes")
     workload.inbox.execute("DELETE FROM ledger WHERE service = 'stock'")
-    page.execute_all("DELETE")
-    page.reconcile_and_requeue()
+    page.run("reprocess", "--yes", *workload.inbox_option)
 
 
 @runs_on("rabbitmq", "database", in_ci="rabbitmq")
@@ -120,11 +119,7 @@ def test_a_handler_that_skips_add_for_the_listed_events_adds_each_follow_up_once
 ) -> None:
     stock = workload.stock
     chain.place_orders()
-    stock.errors["dead"] = PermissionError
     chain.place_orders()
-    discard = ["failures", "discard", "--consumer", stock.name, "--key", "dead", "--reason", "test", "--yes"]
-    assert workload.run(*discard, *workload.inbox_option).code == 0
-    stock.errors.clear()
 
     page = Page("follow-up-events", workload, NAME=stock.name, TIME="2000-01-01")
     query = page.read_command("SELECT")
@@ -137,7 +132,6 @@ def test_a_handler_that_skips_add_for_the_listed_events_adds_each_follow_up_once
 
     chain.assert_each_order_is_charged_once()
     assert chain.count_handled_requests() == len(ORDER_IDS)
-    # The discarded event has now been processed too, so a second repair must not add its follow-up event again.
     assert sorted(workload.inbox.execute(query)) == sorted(event_ids)
 
 

@@ -7,8 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox import install
+from pillarbox import Outbox, install
+from pillarbox.ops.status import subscriptions
 from tests.support.brokers.retention import delete_stored_messages
+from tests.support.cli.processes import Finished
 from tests.support.docs.broker_tools import open_channel
 from tests.support.docs.procedures import Page
 from tests.support.docs.workload import COMMON, RARE, Workload, ledger, runs_on
@@ -54,9 +56,9 @@ def test_requeue_names_the_consumers_that_would_handle_the_events_and_asks(workl
     workload.add_round(rare=False)
     workload.work()
     workload.inbox.execute(f"DELETE FROM pillarbox_inbox_event WHERE consumer = '{stock.name}'")
-    Page("reprocess", workload, NAME=stock.name).run("reconcile", *workload.inbox_option, code=1)
+    Page("consumer-missed-events", workload, NAME=stock.name).run("reconcile", *workload.inbox_option, code=1)
 
-    requeue = ["requeue", "--include-unapplied", "--file", "again.jsonl"]
+    requeue = ["requeue", "--include-unapplied", "--file", "missed.jsonl"]
     asked, dry_run = (workload.run(*requeue, *workload.inbox_option, *more) for more in ([], ["--dry-run"]))
     assert (asked.code, dry_run.code) == (2, 0)
     for result in (asked, dry_run):
@@ -227,32 +229,33 @@ def test_a_consumer_gets_the_events_that_another_environment_took(workload: Work
     workload.assert_applied_once_in_order(workload.stock)
 
 
-@runs_on("database", "kafka", "mysql+database")
-def test_a_period_is_processed_again_in_order(workload: Workload) -> None:
+@runs_on("database", "kafka", "rabbitmq", in_ci="database")
+def test_requeue_refuses_while_unread_messages_would_overtake_its_events(
+    workload: Workload, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(subscriptions, "CACHE_SECONDS", 0)  # These commands share a process.
     stock = workload.stock
-    workload.start()
-    ((last_good_row,),) = workload.inbox.execute("SELECT MAX(id) FROM ledger")
-    ((last_good_time,),) = workload.inbox.execute("SELECT MAX(applied_at) FROM pillarbox_inbox_event")
-    workload.make_scheduled_event_due()
-    workload.work(stock)
-    first_bad = f"SELECT MIN(applied_at) FROM pillarbox_inbox_event WHERE applied_at > '{last_good_time}'"
+    workload.add_round(rare=False)
+    workload.work()
+    workload.inbox.execute(f"DELETE FROM pillarbox_inbox_event WHERE consumer = '{stock.name}'")
+    Page("consumer-missed-events", workload, NAME=stock.name).run("reconcile", code=1)
+    ((first_id,),) = workload.outbox.execute("SELECT event_id FROM pillarbox_event WHERE event_key = 'a'")
 
-    page = Page("reprocess", workload, NAME=stock.name, TIME=str(workload.inbox.execute(first_bad)[0][0]))
-    page.says("Replay or discard the consumer's dead letters. When it has no waiting events, stop the relays")
-    workload.fix_handler_and_replay()
-    with workload.running(stock):
-        workload.wait_for_status(lambda status: not workload.list_parked(stock))
-        page.run("pause", *workload.inbox_option)
-        workload.add_round()
-        page.says("Undo the handler's writes")
-        workload.inbox.execute(f"DELETE FROM ledger WHERE id > {last_good_row}")
-        page.says("On PostgreSQL, end it with `+00`")  # The driver's timestamp has its offset.
-        page.execute_all("DELETE")
-        page.reconcile_and_requeue()
-    page.run("resume", *workload.inbox_option)
+    def publish_and_requeue(key: str, *options: str) -> Finished:
+        with workload.outbox.engine.begin() as connection:
+            Outbox().add(connection, workload.create_event(key), workload.topic)
+        workload.publish()
+        return workload.run("requeue", "--include-unapplied", "--yes", *options)
 
-    workload.finish()
-    workload.assert_applied_once_in_order()
+    assert publish_and_requeue("other", "--file", "missed.jsonl", "--dry-run").code == 0
+    for selection in (["--file", "missed.jsonl"], [first_id]):
+        refused = publish_and_requeue("a", *selection)
+        assert refused.code == 1
+        assert f"[PB-136] '{stock.name}' has unread messages, which would overtake 1 event " in refused.err
+    assert workload.outbox.execute("SELECT id FROM pillarbox_repair") == []
+
+    workload.consume(stock)  # `mail` still has a backlog, but lacks none of the requeued events.
+    assert workload.run("requeue", "--include-unapplied", "--yes", "--file", "missed.jsonl").code == 0
 
 
 @runs_on("database", "kafka")

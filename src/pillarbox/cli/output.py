@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from rich.console import Console
     from rich.table import Table
 
+_MAX_LISTED_EVENTS: Final = 20
+_MAX_PADDING: Final = 60
 _WORD: Final = re.compile(r"(?:`[^`]*`|\S)+")  # The spaces between two backticks do not end a word.
 
 
@@ -50,6 +52,14 @@ def print_lines(output: object, *, stderr: bool = False) -> None:
             print_lines(part, stderr=stderr)
     else:
         console(stderr=stderr).print(output)
+
+
+def list_events(label: str, events: Sequence[str]) -> list[str]:
+    """Return a line for each of the first events that have the same outcome."""
+    lines = [f"{label}: {event}" for event in events[:_MAX_LISTED_EVENTS]]
+    if len(events) > _MAX_LISTED_EVENTS:
+        lines.append(f"{label}: {len(events) - _MAX_LISTED_EVENTS:,} more, which --json lists")
+    return lines
 
 
 def wrap(prose: str, label: str = "", *, stderr: bool = False) -> list[str]:
@@ -105,6 +115,13 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[object]], *, title: st
     for row in rows:
         result.add_row(*map(_format_cell, row))
     return result
+
+
+def align(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> list[str]:
+    """Return a header, and one line for each row. Unlike `table`, this wraps nothing and is fast for many rows."""
+    lines = [list(columns), *([_format_cell(value) for value in row] for row in rows)]
+    widths = [min(max(map(len, column)), _MAX_PADDING) for column in zip(*lines, strict=True)]
+    return [" " + "  ".join(map(str.ljust, line, widths)).rstrip() for line in lines]
 
 
 @contextmanager

@@ -14,7 +14,7 @@ from pillarbox.ops.repair.plan import make_plan
 
 def replay_matching(connection: Connection, criteria: FailureFilter, *, by: str, reason: str) -> int:
     """Replay all failures that match, and return the number of deliveries."""
-    return replay_rows(connection, list(iter_failed_rows(connection, criteria)), by=by, reason=reason)
+    return len(replay_rows(connection, list(iter_failed_rows(connection, criteria)), by=by, reason=reason))
 
 
 def repair(engine: Engine, action: Action, **criteria: Any) -> int:

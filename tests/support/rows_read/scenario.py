@@ -135,7 +135,9 @@ class Scenario:
             self._deliver_backlog()
             self._deliver_events()
             self._fail_in_relay()
+            reconnected_at = datetime.now(UTC)
             self._reconnect()
+        self._run_command(f"reprocess billing --since {reconnected_at.isoformat()} --yes")
         self._share_backlog()
 
         self._send_tasks()

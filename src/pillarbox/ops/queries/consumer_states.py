@@ -49,18 +49,16 @@ def _read_rows(connection: Connection, event_ids: Sequence[str]) -> Iterator[Seq
     """Read the three tables in one statement, so that an event that is being discarded cannot appear as handled."""
     consumers = list_consumers_with_records(connection)
     for ids in chunked(sorted(set(event_ids)), _IDS_PER_STATEMENT):
-        query = union_all(
-            select_failed_states(ids), _select_discarded(ids), _select_handled(connection, ids, consumers)
-        )
+        query = union_all(select_failed_states(ids), select_discarded(ids), _select_handled(connection, ids, consumers))
         yield from connection.execute(query).all()
 
 
 def is_discarded(connection: Connection, consumer: str, event_id: str) -> bool:
-    query = _select_discarded([event_id]).where(inbox_repair.c.consumer == consumer)
+    query = select_discarded([event_id]).where(inbox_repair.c.consumer == consumer)
     return connection.scalar(query.limit(1)) is not None
 
 
-def _select_discarded(event_ids: Sequence[str]) -> Select[Any]:
+def select_discarded(event_ids: Sequence[str]) -> Select[Any]:
     """Select the consumers in which an operator has discarded or erased these events.
 
     A discard no longer counts once its inbox record was deleted in order to process the event again.

@@ -32,6 +32,7 @@ from pillarbox.ops.queries.consumer_failures import ConsumerFailureRow
 from pillarbox.ops.queries.failure_groups import FailureSummary, Grouper, Selection, from_outbox_row, from_parked_row
 from pillarbox.ops.queries.failures import Owner, RelayOwner
 from pillarbox.ops.queries.retention import count_old_events
+from pillarbox.ops.repair.outcomes import Changes, explain_in_consumer, explain_in_relay
 from pillarbox.support.process.clock import Clock, SystemClock
 
 Action = Literal["replay", "discard", "release"]
@@ -112,8 +113,8 @@ class RelayFailureSnapshot:
             self, row_ids=self.row_ids[part], destination_nos=self.destination_nos[part], was_dead=self.was_dead[part]
         )
 
-    def apply(self, connection: Connection, action: Action, by: str, reason: str) -> int:
-        """Change the rows that are still the same failure, and return their number."""
+    def apply(self, connection: Connection, action: Action, by: str, reason: str) -> Changes:
+        """Change the rows that are still the same failure."""
         delivery_ids = zip(self.row_ids, self.destination_nos, strict=True)
         was_dead = dict(zip(delivery_ids, self.was_dead, strict=True))
         rows = []
@@ -127,7 +128,12 @@ class RelayFailureSnapshot:
             "discard": repair_sql.discard_rows,
             "release": repair_sql.release_rows,
         }
-        return changes[action](connection, rows, by=by, reason=reason)
+        changed = changes[action](connection, rows, by=by, reason=reason)
+
+        changed_ids = {(row.id, row.destination_no) for row in changed}
+        skipped = explain_in_relay(connection, [key for key in was_dead if key not in changed_ids])
+        in_flight = repair_sql.find_being_retried(connection, changed) if action == "discard" else []
+        return Changes(len(changed), skipped, [row.name for row in in_flight])
 
     def read_first(self, connection: Connection, replayed_at: datetime) -> Unfinished | None:
         """Return the state of the first event after its replay, or None if it has succeeded."""
@@ -164,19 +170,28 @@ class ConsumerSnapshot:
     def __getitem__(self, part: slice) -> ConsumerSnapshot:
         return replace(self, event_ids=self.event_ids[part], was_dead=self.was_dead[part])
 
-    def apply(self, connection: Connection, action: Action, by: str, reason: str) -> int:
+    def apply(self, connection: Connection, action: Action, by: str, reason: str) -> Changes:
+        """Change the events that are still the same failure, unless their handlers may be running."""
         was_dead = dict(zip(self.event_ids, self.was_dead, strict=True))
         rows = consumer_failures.lock_rows(connection, self.consumer, self.event_ids)
+        retries = [row for row in rows if row.state == "RETRY"]
+        claimed = operator_actions.find_claimed(connection, self.consumer, {row.key_hash for row in retries})
+        running = {row.event_id for row in retries if row.key_hash in claimed}
+
         rows = [row for row in rows if _is_same_failure(row, was_dead[row.event_id], self.last_failed_at)]
         dead = [row.event_id for row in rows if row.state == "DEAD"]
-        retrying = [row.event_id for row in rows if row.state == "RETRY"]
+        retrying = [row.event_id for row in rows if row.state == "RETRY" and row.event_id not in running]
 
         act = partial(operator_actions.act, connection, self.consumer, by=operator_actions.Operator(by, reason))
         if action == "replay":
-            return len(act(dead, "replay")) + len(act(retrying, "retry"))
-        if action == "release":
-            return len(act([row.event_id for row in rows if row.key_hash < UNORDERED], "release"))
-        return len(act(dead + retrying, "discard"))
+            changed = {*act(dead, "replay"), *act(retrying, "retry")}
+        elif action == "release":
+            changed = set(act([row.event_id for row in rows if row.key_hash < UNORDERED], "release"))
+        else:
+            changed = set(act(dead + retrying, "discard"))
+
+        unchanged = [event_id for event_id in self.event_ids if event_id not in changed]
+        return Changes(len(changed), explain_in_consumer(connection, self.consumer, unchanged, running), [])
 
     def read_first(self, connection: Connection, replayed_at: datetime) -> Unfinished | None:
         event_id = self.event_ids[0]
@@ -270,8 +285,8 @@ def apply(
     rate: float = 0.0,
     clock: Clock | None = None,
     sleep: Callable[[float], None] = time.sleep,
-) -> Iterator[int]:
-    """Change up to `rate` failures per second (0 means no limit), yielding the size of each committed batch.
+) -> Iterator[Changes]:
+    """Change up to `rate` failures per second (0 means no limit), yielding the result of each committed batch.
 
     A dead letter that another operator has replayed or discarded in the meantime is skipped, even if it has failed
     again. If the caller stops iterating early, the committed batches stay changed.
@@ -286,24 +301,23 @@ def apply(
     for start in range(0, len(snapshot), size):
         batch = snapshot[start : start + size]
         started = clock.monotonic()  # The rate is applied per batch, so a slow batch is not followed by a burst.
-        changed = transactions.write(partial(batch.apply, action=action, by=by, reason=reason))
-        if changed:
-            yield changed
-            if rate > 0:
-                sleep(max(0.0, started + changed / rate - clock.monotonic()))
+        changes = transactions.write(partial(batch.apply, action=action, by=by, reason=reason))
+        yield changes
+        if changes.changed and rate > 0:
+            sleep(max(0.0, started + changes.changed / rate - clock.monotonic()))
 
 
 def replay_first(
     transactions: Transactions, snapshot: FailureSnapshot, timeout: float, *, by: str, reason: str
-) -> tuple[int, Unfinished | None]:
+) -> tuple[Changes, Unfinished | None]:
     """Replay only the first event (a canary), and wait up to `timeout` seconds until it succeeds or fails.
 
     Returns:
-        The number of replayed events (0 or 1), and the event's state unless it was published or processed.
+        The result of the replay, and the event's state unless it was published or processed.
     """
     replayed_at = transactions.read(database_clock.read)
     deadline = time.monotonic() + timeout
-    replayed = sum(apply(transactions, snapshot[:1], "replay", by=by, reason=reason))
+    replayed = next(apply(transactions, snapshot[:1], "replay", by=by, reason=reason))
 
     while True:
         first = transactions.read(partial(snapshot.read_first, replayed_at=replayed_at))

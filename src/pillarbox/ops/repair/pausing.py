@@ -23,7 +23,7 @@ def pause(systems: Systems, name: str, *, by: str, reason: str) -> list[InboxAcc
         ConfigError: No database has this consumer (PB-001).
         DatabaseUnavailableError: A database did not respond. The pause is stored in the others.
     """
-    inboxes = _find_inboxes(systems, name)
+    inboxes = find_inboxes(systems, name)
     for database in inboxes:
         database.transactions.write(partial(pauses.begin, consumer=name, by=by, reason=reason))
 
@@ -34,13 +34,13 @@ def pause(systems: Systems, name: str, *, by: str, reason: str) -> list[InboxAcc
 def resume(systems: Systems, name: str, *, by: str, reason: str) -> bool:
     """End the consumer's pause. Return False if it was not paused. The errors are those of `pause`."""
     end_pause = partial(pauses.end, consumer=name, by=by, reason=reason)
-    ended = [database.transactions.write(end_pause) for database in _find_inboxes(systems, name)]
+    ended = [database.transactions.write(end_pause) for database in find_inboxes(systems, name)]
 
     _require_all_databases(systems, f"{name!r} is resumed in the other databases.")
     return any(ended)
 
 
-def _find_inboxes(systems: Systems, name: str) -> list[InboxAccess]:
+def find_inboxes(systems: Systems, name: str) -> list[InboxAccess]:
     """Return the databases in which the consumer has run or is paused. Raise an error if there is none."""
     inboxes = []
     all_names = set[str]()

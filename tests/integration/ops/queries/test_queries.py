@@ -126,11 +126,11 @@ def test_replay_ignores_events_that_failed_after_its_snapshot(outbox: SqlOutbox,
     ids = outbox.add([event(key=str(n)) for n in range(4)])
     dead_letter_all(outbox, "timed out", "unconfirmed")
     letters = actions.take_snapshot(RelayOwner(transactions), FailureFilter())[0]
-    assert sum(actions.apply(transactions, letters[:1], "replay", by="bert", reason="quicker")) == 1
+    assert next(actions.apply(transactions, letters[:1], "replay", by="bert", reason="quicker")).changed == 1
     (new,) = outbox.add([event()])
     dead_letter_all(outbox)
     assert actions.replay_first(transactions, letters, 60, **AUDIT)[1].error == "permanent: no"
-    assert sum(actions.apply(transactions, letters, "replay", **AUDIT)) == 3
+    assert sum(batch.changed for batch in actions.apply(transactions, letters, "replay", **AUDIT)) == 3
     remaining = actions.take_snapshot(RelayOwner(transactions), FailureFilter())[0]
     assert ([*remaining.row_ids], remaining.possibly_delivered) == ([ids[0], new], 1)
     assert make_plan(Failures([RelayOwner(transactions)]), "replay", ["订单"]).left_out == {"订单": "no such event"}

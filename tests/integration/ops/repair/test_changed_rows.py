@@ -31,7 +31,7 @@ def read_failures(outbox: SqlOutbox) -> list[FailureRow]:
 
 def change(outbox: SqlOutbox, action: str, rows: Sequence[FailureRow]) -> int:
     change_rows = getattr(repair_sql, f"{action}_rows")
-    return int(Transactions(outbox.engine).write(partial(change_rows, rows=rows, **AUDIT)))
+    return len(Transactions(outbox.engine).write(partial(change_rows, rows=rows, **AUDIT)))
 
 
 # Failures

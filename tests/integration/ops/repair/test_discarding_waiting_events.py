@@ -69,7 +69,7 @@ def test_event_is_not_published_while_it_is_discarded_together_with_the_failure_
 ) -> None:
     apply = actions.apply
 
-    def apply_and_wait_for_the_relay(*arguments: Any, **options: Any) -> Iterator[int]:
+    def apply_and_wait_for_the_relay(*arguments: Any, **options: Any) -> Iterator[object]:
         yield from apply(*arguments, **options)
         wait_until(lambda: broker.arrived)
 

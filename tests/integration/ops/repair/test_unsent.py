@@ -20,7 +20,8 @@ Remove = Callable[[SqlOutbox, Sequence[Delivery]], object]
 
 def discard(outbox: SqlOutbox, deliveries: Sequence[Delivery]) -> list[str]:
     event_ids = [delivery.message.event_id for delivery in deliveries]
-    return Transactions(outbox.engine).write(partial(unsent.discard_waiting, event_ids=event_ids, by="ann", reason=""))
+    discard_waiting = partial(unsent.discard_waiting, event_ids=event_ids, by="ann", reason="")
+    return sorted(Transactions(outbox.engine).write(discard_waiting))
 
 
 def remove_for_erasure(outbox: SqlOutbox, deliveries: Sequence[Delivery]) -> None:

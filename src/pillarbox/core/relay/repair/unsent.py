@@ -17,7 +17,7 @@ from pillarbox.db.queries.deliveries import read_deliveries
 from pillarbox.db.queries.event_rows import WAITING_STATES, read_partition_count
 from pillarbox.db.queries.events import get_by_event_ids, get_by_row_ids, in_list
 from pillarbox.db.queries.outbox_state import read_mode
-from pillarbox.db.schema import outbox_hold, outbox_parked, outbox_ready
+from pillarbox.db.schema import outbox_hold, outbox_parked, outbox_partition, outbox_ready
 from pillarbox.events.partitions import hash_of
 
 WAITING_TO_SEND: Final = ("PENDING", "RETRY", "HELD")
@@ -26,26 +26,37 @@ WAITING_TO_SEND: Final = ("PENDING", "RETRY", "HELD")
 _PARKED_KEY: Final = ("partition_no", "key_hash", "id", "destination_no")
 
 
-def revoke_leases(connection: Connection, partition_nos: Iterable[int]) -> None:
+def revoke_leases(connection: Connection, partition_nos: Iterable[int]) -> dict[int, int]:
     """End the leases of these partitions, and keep relays out of them until the transaction ends.
 
     A relay keeps its batch in flight and its holds in memory. Without the lease, it cannot record outcomes that are
     based on them. It acquires the partition again, and reads the changed rows. Like after a crash, the batch in flight
     may be published twice.
+
+    Returns:
+        For each partition, the highest row ID that a relay may have published without recording it, or 0.
     """
+    partition = outbox_partition.c
+    read_bounds = select(partition.in_flight_max_id, partition.recovery_max_id).with_for_update()
+
+    in_flight_max_ids = {}
     for partition_no in sorted(set(partition_nos)):
+        bounds = connection.execute(read_bounds.where(partition.partition_no == partition_no)).first()
+        in_flight_max_ids[partition_no] = max(bounds or [0])
         connection.exec_driver_sql(
             f"UPDATE pillarbox_partition SET {NO_OWNER}, token = token + 1, in_flight_max_id = 0"
             f" WHERE partition_no = {partition_no:d}"
         )
 
+    return in_flight_max_ids
 
-def update_parked(connection: Connection, rows: Sequence[Any], where: Any = True, **values: Any) -> None:
+
+def update_parked(connection: Connection, rows: Sequence[Any], **values: Any) -> None:
     """Set `values` on rows of `pillarbox_parked`. Each of `rows` has the columns of the primary key as attributes."""
     if rows:
         conditions = (outbox_parked.c[name] == bindparam(f"key_{name}") for name in _PARKED_KEY)
         keys = [{f"key_{name}": getattr(row, name) for name in _PARKED_KEY} for row in rows]
-        connection.execute(update(outbox_parked).where(*conditions, where).values(**values), keys)
+        connection.execute(update(outbox_parked).where(*conditions).values(**values), keys)
 
 
 def remove_queued(connection: Connection, row_ids: Sequence[int]) -> None:
@@ -98,22 +109,25 @@ def read_queued(connection: Connection, row_ids: Collection[int]) -> Sequence[An
     return sorted(connection.execute(parked_rows.union_all(ready_rows)).all())
 
 
-def discard_waiting(connection: Connection, event_ids: Sequence[str], *, by: str, reason: str) -> list[str]:
-    """Discard every unsent delivery of these events, and unblock their keys. Return the IDs of the events that had one.
+def discard_waiting(connection: Connection, event_ids: Sequence[str], *, by: str, reason: str) -> dict[str, bool]:
+    """Discard every unsent delivery of these events, and unblock their keys. Debezium's events are left out.
 
-    A relay may be publishing one of them. The broker can therefore still receive it. Events that Debezium publishes
-    are left out.
+    Returns:
+        The IDs of the events that had such a delivery. The value is True if a relay may have been publishing it, so
+        that the broker can still receive it.
 
     Raises:
         ConfigError: `by` is empty or too long (PB-001).
     """
     repair_sql.check_operator_name(by)
     if read_mode(connection) == modes.DEBEZIUM:
-        return []
+        return {}
 
     events = get_by_event_ids(connection, event_ids)
     row_ids = [event.id for event in events]
-    revoke_leases(connection, (row.partition_no for row in read_queued(connection, row_ids)))
+    queued = read_queued(connection, row_ids)
+    in_flight_max_ids = revoke_leases(connection, (row.partition_no for row in queued))
+    in_flight = {row.id for row in queued if row.id <= in_flight_max_ids[row.partition_no]}
     waiting = [delivery for delivery in read_deliveries(connection, events) if delivery.state in WAITING_TO_SEND]
     remove_queued(connection, row_ids)
 
@@ -129,4 +143,4 @@ def discard_waiting(connection: Connection, event_ids: Sequence[str], *, by: str
     if history:
         repair_sql.write_audit_records(connection, history, "discard", by, reason)
 
-    return sorted({delivery.event.event_id for delivery in waiting})
+    return {delivery.event.event_id: delivery.event.id in in_flight for delivery in waiting}

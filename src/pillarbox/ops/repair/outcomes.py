@@ -1,0 +1,81 @@
+"""What a replay, discard or release has done to each event, if a handler, a relay or another operator was faster."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Final, NamedTuple
+
+from sqlalchemy import Connection
+
+from pillarbox.db.queries.deliveries import read_deliveries
+from pillarbox.db.queries.events import get_by_row_ids
+from pillarbox.db.queries.states import STATE_NAMES
+from pillarbox.ops.queries import consumer_failures, consumer_states
+
+RUNNING: Final = "RUNNING"
+"""The state of a retry that a consumer's process has claimed."""
+
+_GONE: Final = "GONE"
+_DESCRIPTIONS: Final = {
+    **{state: f"it is now {name}" for state, name in STATE_NAMES.items()},
+    "DEAD": "it is a dead letter",
+    "ORPHAN": "it is an orphan",
+    RUNNING: "its handler may be running",
+    _GONE: "it was dropped, pruned, or replayed under its real ID",
+}
+
+
+class Skipped(NamedTuple):
+    """An event that an action has left unchanged.
+
+    Attributes:
+        consumer: The consumer in which it had failed, or None for the relay.
+        state: Its state now: a key of `STATE_NAMES`, "RUNNING", or "GONE" if nothing is stored about it.
+    """
+
+    event_id: str
+    consumer: str | None
+    state: str
+
+    def describe(self) -> str:
+        return f"{self.event_id} ({self.consumer or 'relay'}: {_DESCRIPTIONS[self.state]})"
+
+
+class Changes(NamedTuple):
+    """The result of one transaction of an action.
+
+    Attributes:
+        changed: The number of changed events.
+        in_flight: The IDs of the discarded events that a relay may be publishing, so the broker can still receive them.
+    """
+
+    changed: int
+    skipped: Sequence[Skipped] = ()
+    in_flight: Sequence[str] = ()
+
+
+def explain_in_relay(connection: Connection, delivery_ids: Collection[tuple[int, int]]) -> list[Skipped]:
+    """Return the state of each delivery, given as a row ID and a destination number."""
+    if not delivery_ids:
+        return []
+
+    events = get_by_row_ids(connection, sorted({row_id for row_id, _ in delivery_ids}))
+    found = {
+        (delivery.event.id, delivery.destination_no): Skipped(delivery.event.event_id, None, delivery.state)
+        for delivery in read_deliveries(connection, events)
+    }
+    return [found.get(key) or Skipped(f"row:{key[0]}", None, _GONE) for key in delivery_ids]
+
+
+def explain_in_consumer(
+    connection: Connection, consumer: str, event_ids: Sequence[str], running: Collection[str]
+) -> list[Skipped]:
+    """Return the state of each event in this consumer."""
+    if not event_ids:
+        return []
+
+    known = consumer_states.read_consumer_states(connection, event_ids)
+    states = {state.event_id: state.code for state in known if state.consumer == consumer}
+    states |= {row.event_id: row.state for row in consumer_failures.read_rows(connection, consumer, event_ids)}
+    states |= dict.fromkeys(running, RUNNING)
+    return [Skipped(event_id, consumer, states.get(event_id, _GONE)) for event_id in event_ids]
