@@ -29,7 +29,7 @@ class ExitCode(IntEnum):
     REFUSED = 6
     """Authentication failed, or the user lacks a privilege."""
     WARNED = 7
-    """`doctor` or `debezium check` only warned, or `trace`, `reconcile` or `pause` could not verify its result."""
+    """`doctor` or `debezium check` only warned, or a command such as `trace` or `pause` could not verify its result."""
     INTERRUPTED = 130
     """The command was interrupted with Ctrl-C."""
 
