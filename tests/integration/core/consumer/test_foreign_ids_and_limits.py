@@ -151,7 +151,7 @@ def test_ids_that_a_parser_takes_from_a_binary_header_are_not_mistaken_for_dupli
     harness: ConsumerHarness, broker: RawKafka
 ) -> None:
     produce(broker, harness.source, [(b"7", BODY, {"row": row.to_bytes(8)}) for row in (127, 128, 129)])
-    consumer = harness.recording_consumer()
+    consumer = harness.recording_consumer(keep_order=False)
     consumer.message_parser(lambda message: ParsedMessage(id=message.headers["row"], type=TYPE))
     consume(harness, consumer, 3)
     assert (consumer.stats.applied, consumer.stats.duplicates) == (1, 0)

@@ -4,6 +4,7 @@ import json
 import subprocess
 from collections.abc import Iterator
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ import pika
 import pytest
 from cloudevents.core.bindings import http, kafka, rabbitmq
 from cloudevents.core.v1.event import CloudEvent
+from confluent_kafka import Producer
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
@@ -152,6 +154,49 @@ def test_malformed_messages_are_replayed_once_and_in_order_after_a_parser_is_add
     (letter,) = harness.parked(new)
     assert (letter.payload, letter.state, harness.hold_count(new)) == (b"not JSON", "DEAD", 1)
     assert "JSONDecodeError" in letter.error
+
+
+@on_kafka
+@pytest.mark.parametrize("database", ["postgres", "mysql", "sqlite"], indirect=True)
+def test_a_message_that_cannot_be_parsed_stays_ahead_of_the_events_of_its_key(
+    harness: ConsumerHarness, broker: RawKafka
+) -> None:
+    def parse(message: ForeignMessage, unreadable: set[int]) -> ParsedMessage:
+        n = json.loads(message.body)["n"]
+        assert n not in unreadable
+        return ParsedMessage(id=n, type=TYPE)
+
+    producer = Producer({"bootstrap.servers": bootstrap_of(broker.broker)})
+    for n in range(1, 6):
+        producer.produce(harness.source, json.dumps({"n": n}).encode(), key="order-7")
+    assert producer.flush(WAIT) == 0
+
+    broken = harness.recording_consumer()
+    broken.message_parser(partial(parse, unreadable={1, 3}))
+    consume(harness, broken, 5)
+    assert harness.notes() == []
+
+    corrected = harness.recording_consumer(broken.name)
+    corrected.message_parser(partial(parse, unreadable=set()))
+    with corrected.start() as running:
+        for letter in harness.dead_letters(corrected):
+            harness.act(corrected, "replay", letter.event_id)
+        running.wait_until(lambda: not harness.parked(corrected), WAIT)
+    assert harness.notes() == ["1", "2", "3", "4", "5"]
+
+
+@on_rabbitmq
+def test_a_replayed_message_without_a_key_does_not_hold_the_other_replayed_messages(
+    harness: ConsumerHarness, broker: Any
+) -> None:
+    for body in (b"one", b"two", b"three"):
+        broker.send_raw(harness.source, body)
+    consume(harness, old := harness.recording_consumer(), 3)
+
+    for letter in harness.dead_letters(old):
+        harness.act(old, "replay", letter.event_id)
+    with harness.recording_consumer(old.name).start() as running:
+        running.wait_until(lambda: len(harness.dead_letters(old)) == 3, WAIT)
 
 
 @on_rabbitmq

@@ -127,23 +127,21 @@ def test_conflict_that_uses_an_attempt_is_never_dropped(job_options: dict[str, A
 @new_and_retried
 @pytest.mark.parametrize("keep_order", [True, False])
 @pytest.mark.parametrize(
-    ("error", "state", "holds_key"),
+    ("error", "state"),
     [
-        (OversizedMessageError("?"), "DEAD", True),
-        (MalformedMessageError("?"), "DEAD", False),
-        (NewerSchemaVersionError("?"), "RETRY", True),
-        (DeserializationError("?"), "RETRY", True),
+        (OversizedMessageError("?"), "DEAD"),
+        (MalformedMessageError("?"), "DEAD"),
+        (NewerSchemaVersionError("?"), "RETRY"),
+        (DeserializationError("?"), "RETRY"),
     ],
     ids=["oversized", "malformed", "newer", "mismatch"],
 )
-def test_event_that_cannot_be_decoded_is_kept(
-    attempts: int, keep_order: bool, error: Exception, state: str, holds_key: bool
-) -> None:
+def test_event_that_cannot_be_decoded_is_kept(attempts: int, keep_order: bool, error: Exception, state: str) -> None:
     handler = create_handler(keep_order=keep_order, **DROP_ALL)
 
     outcome = handler.after_decoding_failure(create_job(attempts), error)
 
-    assert summarize(outcome) == (state, attempts + 1, holds_key and keep_order)
+    assert summarize(outcome) == (state, attempts + 1, keep_order)
 
 
 @pytest.mark.parametrize(
