@@ -105,7 +105,7 @@ def test_renamed_consumers_run_their_unfinished_events_and_repeat_nothing(worklo
     for service in workload.services:
         old_name, service.name = service.name, unique("renamed")
         page = Page("rename-consumer", workload, OLD=old_name, NEW=service.name)
-        page.execute_all("UPDATE")
+        page.run("move-handlers")
         if workload.broker != "database":
             page.says("create the new consumer group at the old one's position")
             copy_offsets(workload.broker, old_name, service.name)
@@ -133,7 +133,7 @@ def test_consumers_that_are_renamed_on_rabbitmq_lose_and_repeat_nothing(workload
         workload.add_round()
         workload.publish()  # Only the new name handles these events.
         service.name = new_name
-        page.execute_all("UPDATE")
+        page.run("move-handlers")
         assert retire_old_name(workload, page, service) == [f"{old_name}.orders"]
         with open_channel(workload.broker) as channel:
             channel.queue_delete(f"{old_name}.orders")
@@ -151,7 +151,7 @@ def test_a_renamed_consumer_keeps_the_existing_queue_that_it_reads(workload: Wor
     stock.name = unique("renamed")
     page = Page("rename-consumer", workload, OLD=old_name, NEW=stock.name)
     page.says("Skip this step for `queue:` sources")
-    page.execute_all("UPDATE")
+    page.run("move-handlers")
     assert retire_old_name(workload, page, stock) == []
 
     workload.finish()

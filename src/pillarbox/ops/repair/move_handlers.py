@@ -1,0 +1,136 @@
+"""Carry the records of handlers over to another consumer or name, in all databases that the old consumer uses."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from datetime import datetime
+from functools import partial
+from typing import Final
+
+from sqlalchemy import Connection
+
+from pillarbox.brokers.database.connection import BrokerDatabase
+from pillarbox.core.inbox import heartbeats
+from pillarbox.core.inbox.handler_moves import HandlerMove, plan_move
+from pillarbox.core.inbox.operator_actions import Operator
+from pillarbox.db.connections.credentials import Database
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.queries.audit_log import OpenAuditEntry
+from pillarbox.db.raw_sql import execute
+from pillarbox.errors import ConfigError, DatabaseUnavailableError, HandlerMovedError
+from pillarbox.ops.queries.consumer_health import is_running
+from pillarbox.ops.search.wiring import open_systems
+from pillarbox.support.config import Config
+from pillarbox.wiring.brokers import list_database_brokers
+
+_BROKER_TIMEOUT_SECONDS: Final = 20.0
+
+
+@dataclass(slots=True)
+class Moved:
+    """What was carried over. Since ``missing_since``, the old consumer has finished events without a handler."""
+
+    inbox_records: int = 0
+    parked_events: int = 0
+    missing_since: datetime | None = None
+
+
+def move_handlers(
+    outboxes: Mapping[str, Config],
+    inboxes: Sequence[Database],
+    old: str,
+    new: str,
+    new_names: Mapping[str, str],
+    *,
+    by: Operator,
+    with_records: bool,
+    caught_up: bool,
+) -> Moved:
+    """Move the handlers in one transaction for each database. `plan_move` describes ``new_names``.
+
+    Raises:
+        ConfigError: A name is unknown, a consumer runs, or a handler would still repeat or skip events (PB-001).
+        DatabaseUnavailableError: A database did not respond.
+    """
+    result = Moved()
+
+    def apply(connection: Connection, move: HandlerMove) -> tuple[int, int]:
+        counts = (0, 0)
+        if with_records:
+            _require_stopped(connection, move)
+            counts = move.apply(connection, caught_up=caught_up)
+        else:
+            move.record_without_events(connection)
+
+        subject = f"{old} to {new}{'' if with_records else ', without records'}: {', '.join(move.new_names)}"
+        OpenAuditEntry("move-handlers", subject, by.name, by.reason).record_in_inbox(connection, sum(counts))
+        return counts
+
+    with open_systems(outboxes, inboxes) as systems:
+        if systems.unavailable:
+            problems = " ".join(f"Outbox {gap.system}: {gap.reason}" for gap in systems.unavailable)
+            raise DatabaseUnavailableError(problems, fix="Repeat the command when all databases respond.")
+
+        plan = partial(plan_move, old=old, new=new, new_names=new_names)
+        has_moved = False
+        for database in systems.inboxes:
+            move = database.transactions.read(plan)
+            if move is None:
+                continue
+
+            records, parked = database.transactions.write(partial(apply, move=move))
+            has_moved = True
+            result.inbox_records += records
+            result.parked_events += parked
+            if with_records and old != new:
+                result.missing_since = result.missing_since or move.missing_since
+                if move.missing_since is None:
+                    _copy_offsets(outboxes, move)
+
+    if not has_moved:
+        raise ConfigError(
+            f"There is no consumer {old!r}.",
+            fix="If the consumer has its own database, add --inbox URL.",
+        )
+    return result
+
+
+def _require_stopped(connection: Connection, move: HandlerMove) -> None:
+    for name in (move.old, move.new):
+        for beat in heartbeats.read(connection, consumer=name):
+            was_refused = HandlerMovedError.code in beat.report.problem
+            if is_running(beat) and not was_refused:
+                raise ConfigError(
+                    f"The consumer {name!r} is still running, in {beat.instance}.",
+                    fix="Stop it first. After a crash, wait 20 s.",
+                )
+
+
+def _copy_offsets(outboxes: Mapping[str, Config], move: HandlerMove) -> None:
+    """Let the new consumer continue at the old one's position in each database broker."""
+
+    def copy(connection: Connection) -> None:
+        select = """
+            SELECT p.topic, o.partition_id, o.next_offset
+            FROM pillarbox_broker_offset o
+            JOIN pillarbox_broker_partition p ON p.id = o.partition_id
+            WHERE o.consumer = ?
+        """
+        insert = f"""
+            INSERT INTO pillarbox_broker_offset (consumer, partition_id, next_offset, owner)
+            VALUES (?, ?, ?, '')
+            {dialect_of(connection).on_conflict_ignore("owner")}
+        """
+        for topic, partition_id, offset in execute(connection, select, move.old).all():
+            if topic in move.sources or not move.remaining:
+                execute(connection, insert, move.new, partition_id, offset)
+
+        if not move.remaining:
+            execute(connection, "DELETE FROM pillarbox_broker_offset WHERE consumer = ?", move.old)
+
+    brokers = {broker.key: broker for config in outboxes.values() for broker in list_database_brokers(config)}
+    for broker in brokers.values():
+        with closing(BrokerDatabase(broker.location, _BROKER_TIMEOUT_SECONDS)) as database:
+            database.write(copy)

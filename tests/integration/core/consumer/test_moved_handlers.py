@@ -1,0 +1,219 @@
+"""A release that moves or renames a handler does not start until it would neither repeat nor skip events."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+from sqlalchemy import create_engine, func, select
+
+from pillarbox import Consumer, Event, FailurePolicy, Pillarbox, Received, RetryPolicy
+from pillarbox.core.consumer.coordination import moved_handlers
+from pillarbox.db.schema import inbox_event_type, inbox_hold, inbox_parked
+from pillarbox.errors import HandlerMovedError
+from services.waiting import wait_until
+from tests.support.cli.processes import Finished, Inline
+
+
+class Shop:
+    """An application whose handlers list their events. At first, those in ``broken`` fail from the fifth event on."""
+
+    def __init__(self, url: str, inline: Inline) -> None:
+        self.url = url
+        self.inline = inline
+        self.engine = create_engine(url)
+        self.handled = defaultdict[str, list[int]](list)
+        self.broken = {"points"}
+        self.uses_effects = False
+        self.consumers: dict[str, Consumer] = {}
+        self.box = Pillarbox(self.engine, broker="database", run_relay=True)
+        self.box.install()
+
+    def add(self, *numbers: int) -> None:
+        with self.engine.begin() as connection:
+            self.box.add_all(connection, [Event(n, type="placed", key=str(n)) for n in numbers], to="orders")
+        assert self.run("relay", "--until-empty", "--broker", "database").code == 0
+
+    def deploy(self, *, atomic: bool = True, start_at: Any = "earliest", **consumers: list[str]) -> None:
+        """Define the consumers of a release, with the full names of their handlers, as a new process would."""
+        moved_handlers._declared.clear()  # noqa: SLF001
+        moved_handlers._started.clear()  # noqa: SLF001
+        self.consumers = {}
+        for name, handlers in consumers.items():
+            failures = FailurePolicy(retry=RetryPolicy(base=600, cap=600))
+            consumer = Consumer(
+                name, database=self.engine, broker="database", sources=["orders"], start_at=start_at, failures=failures
+            )
+            for handler in handlers:
+                consumer.on("placed", atomic=atomic)(self._make_handler(consumer, handler))
+            self.consumers[name] = consumer
+
+    def _make_handler(self, consumer: Consumer, name: str) -> Callable[[Received], None]:
+        module, _, function = name.rpartition(".")
+        work = function.removesuffix("_renamed")
+
+        def handle(event: Received) -> None:
+            if self.uses_effects:
+                consumer.effects.call(event, work, str)
+            if work in self.broken and event.payload >= 4:
+                raise ConnectionError
+            self.handled[work].append(event.payload)
+
+        handle.__module__, handle.__qualname__ = module or "shop", function
+        return handle
+
+    def work_until(self, condition: Callable[[], object]) -> None:
+        with ExitStack() as stack:
+            for consumer in self.consumers.values():
+                stack.enter_context(consumer.start())
+            wait_until(condition)
+
+    def fail_two_events(self, *handlers: str, atomic: bool = True) -> None:
+        self.add(*range(6))
+        self.deploy(stock=list(handlers), atomic=atomic)
+        self.work_until(lambda: self.count(inbox_parked) == 2 and len(self.handled["points"]) == 4)
+        self.broken.clear()
+
+    def finish(self, count: int) -> None:
+        """Retry now, and check that `points` gets each of the events once."""
+        with self.engine.begin() as connection:
+            connection.execute(inbox_hold.update().values(due_at=inbox_hold.c.since))
+        self.work_until(lambda: len(self.handled["points"]) >= count and not self.count(inbox_hold))
+        assert sorted(self.handled["points"]) == list(range(count))
+
+    def refused(self, consumer: str) -> list[str]:
+        """Check that the consumer does not start, and return the arguments of the command in its error."""
+        with pytest.raises(HandlerMovedError, match="--without-records") as refusal, self.consumers[consumer].start():
+            pass
+        return shlex.split(re.findall("`pillarbox (move-handlers .*?)`", refusal.value.fix)[0])
+
+    def run(self, *arguments: str) -> Finished:
+        return self.inline.run(*arguments, "--database", self.url)
+
+    def count(self, table: Any) -> int:
+        with self.engine.connect() as connection:
+            return connection.execute(select(func.count()).select_from(table)).scalar_one()
+
+
+@pytest.fixture
+def shop(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: Any, capsys: Any) -> Iterator[Shop]:
+    inline = Inline(tmp_path, monkeypatch, capsys)
+    shop = Shop(request.getfixturevalue(getattr(request, "param", "sqlite_url")), inline)
+    yield shop
+    shop.engine.dispose()
+
+
+@pytest.mark.parametrize(
+    ("shop", "start_at", "name"),
+    [("postgres_url", "earliest", "points"), ("mysql_url", "latest", "loyalty.points")],
+    indirect=["shop"],
+)
+def test_a_handler_that_gets_its_own_consumer_handles_each_event_once(shop: Shop, start_at: str, name: str) -> None:
+    shop.fail_two_events("points", "reserve")
+    shop.add(6)
+
+    shop.deploy(stock=["reserve"], loyalty=[name], start_at=start_at)
+    command = shop.refused("loyalty")
+    assert shop.refused("stock") == command
+    assert shop.run(*command).code == 0
+
+    shop.add(7)
+    shop.finish(8)
+    shop.work_until(lambda: len(shop.handled["reserve"]) >= 8)
+    assert sorted(shop.handled["reserve"]) == list(range(8))
+
+    shop.deploy(stock=["points", "reserve"])
+    if name == "points":
+        shop.refused("stock")  # A rollback is a move too.
+
+
+def test_a_renamed_consumer_takes_the_unfinished_events_along(shop: Shop) -> None:
+    shop.fail_two_events("points", atomic=False)
+
+    shop.deploy(inventory=["points"], atomic=False)
+    assert shop.run(*shop.refused("inventory")).code == 0
+    shop.finish(6)
+
+
+def test_a_consumer_without_recorded_handlers_can_be_renamed(shop: Shop) -> None:
+    shop.fail_two_events("points")
+    with shop.engine.begin() as connection:
+        connection.execute(inbox_event_type.update().values(handlers=None))  # as after an upgrade
+
+    assert shop.run("move-handlers", "stock", "inventory", "--reason", "renamed").code == 0
+    shop.deploy(inventory=["points"])
+    shop.finish(6)
+
+
+def test_an_intended_repeat_can_start(shop: Shop) -> None:
+    shop.fail_two_events("points")
+
+    shop.deploy(inventory=["points"])
+    assert shop.run(*shop.refused("inventory"), "--without-records").code == 0
+    shop.work_until(lambda: len(shop.handled["points"]) == 4 + 6)
+
+
+def test_a_renamed_handler_does_not_repeat_its_work_for_an_unfinished_event(shop: Shop) -> None:
+    shop.fail_two_events("mail", "points", atomic=False)
+
+    shop.deploy(stock=["mail_renamed", "points"], atomic=False)
+    assert shop.run(*shop.refused("stock")).code == 0
+    shop.finish(6)
+    assert sorted(shop.handled["mail"]) == list(range(6))
+
+
+def test_events_that_were_finished_without_the_handler_are_not_skipped(shop: Shop) -> None:
+    shop.fail_two_events("points", "reserve")
+    shop.deploy(stock=["reserve"])
+    shop.add(6)
+    shop.work_until(lambda: 6 in shop.handled["reserve"])
+
+    shop.deploy(stock=["reserve"], loyalty=["points"])
+    assert shop.run(*shop.refused("loyalty")).code == 7
+    shop.finish(7)
+
+
+def test_releases_that_move_nothing_start_without_a_command(shop: Shop) -> None:
+    shop.fail_two_events("points")
+    releases: list[dict[str, Any]] = [
+        {"stock": ["points", "added"]},
+        {"stock": ["points"]},  # an old process in a rolling deployment
+        {"stock": ["points_renamed"]},  # Its name does not matter, because it has a transaction.
+        {"stock": ["points"], "second": ["points"]},
+        {"other": ["billing.points"]},
+        {"host-2": ["points"], "atomic": False, "start_at": "latest"},
+    ]
+
+    for release in releases:
+        shop.deploy(**release)
+        shop.work_until(lambda: True)
+
+
+def test_the_command_refuses_a_move_that_would_still_repeat_or_skip_events(shop: Shop) -> None:
+    shop.uses_effects = True
+    shop.fail_two_events("points", atomic=False)
+    shop.deploy(stock=["points"], billing=["bill"], atomic=False)
+    reason = ("--reason", "split")
+
+    with shop.consumers["billing"].start():
+        wait_until(lambda: len(shop.handled["bill"]) == 6)
+        shop.run("move-handlers", "stock", "billing", *reason).assert_stderr("still running")
+
+    shop.run("move-handlers", "stock", "loyalty", *reason).assert_stderr("Effects")
+    shop.run("move-handlers", "stock", "loyalty", "shop.typo", *reason).assert_stderr("shop.points")
+    shop.run("move-handlers", "stok", "loyalty", *reason).assert_stderr("no consumer")
+    shop.run("move-handlers", "stock", "billing", "--caught-up", *reason).assert_stderr("finish all events")
+
+    shop.finish(6)
+    shop.run("move-handlers", "stock", "billing", *reason).assert_stderr("--caught-up")
+    assert shop.run("move-handlers", "stock", "billing", "--caught-up", *reason).code == 0
+
+    shop.deploy(billing=["bill", "points"], atomic=False)
+    shop.add(6)
+    shop.finish(7)
