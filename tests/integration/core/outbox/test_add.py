@@ -12,6 +12,7 @@ from sqlalchemy import Connection, Engine, event, text
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from pillarbox import Outbox, Queued
+from pillarbox.errors import EventsDiscardedError
 from tests.support.outbox.shop import (
     Order,
     count_events,
@@ -93,11 +94,16 @@ def test_after_a_commit_both_rows_exist_and_after_a_rollback_neither(
 @pytest.mark.filterwarnings("ignore:.*(PB-032|never awaited)")
 def test_add_begins_a_new_transaction_after_each_commit(engine: Engine, outbox: Outbox, open_caller: Caller) -> None:
     first, second = unique_order_name(), unique_order_name()
-    with open_caller(engine) as caller:
-        outbox.add(caller, order_created(first), to="orders")
-        caller.commit()
-        outbox.add(caller, order_created(second), to="orders")
-        assert count_events(engine, first) == 1
+
+    def add_twice() -> None:
+        with open_caller(engine) as caller:
+            outbox.add(caller, order_created(first), to="orders")
+            caller.commit()
+            outbox.add(caller, order_created(second), to="orders")
+            assert count_events(engine, first) == 1
+
+    with pytest.raises(EventsDiscardedError):
+        add_twice()
     assert (count_events(engine, first), count_events(engine, second)) == (1, 0)
 
 
