@@ -120,12 +120,12 @@ def test_a_standard_sqs_queue_is_read_only_with_competing(sqs_url: str, engine: 
     with closing(Sqs(sqs_url, fifo=False)) as sqs:
         harness = ConsumerHarness(sqs, engine)
         harness.send(harness.message(1))
-        ordered = harness.recording_consumer()
+        ordered = harness.recording_consumer("stock")
         with pytest.raises(InvalidConsumerError, match=r"standard SQS queue.*competing=True"), ordered.start():
             pass
         assert ordered.stats.applied == 0
 
-        competing = harness.recording_consumer(competing=True)
+        competing = harness.recording_consumer("stock", competing=True)
         with competing.start():
             wait_until(lambda: competing.stats.applied == 1)
             wait_until(
