@@ -68,7 +68,7 @@ def test_errors_of_handlers_are_hidden_from_users_who_may_not_see_payloads(dashb
 
     assert pages_that_quote_the_payload(dashboard.open(user="viewer")) == set()
     assert pages_that_quote_the_payload(dashboard.open(payloads="nobody")) == set()
-    assert pages_that_quote_the_payload(dashboard.open()) >= {"now", "failures", "event", "replay", "resolve", "log"}
+    assert pages_that_quote_the_payload(dashboard.open()) >= {"now", "failures", "event", "replay", "resolve"}
 
 
 def test_parked_payloads_headers_errors_and_tracebacks_are_hidden_too(dashboard: DashboardHarness) -> None:

@@ -1,0 +1,150 @@
+"""`pillarbox erase` removes one person's data from every table, and leaves that of other tenants and services."""
+
+from collections.abc import Iterator
+from contextlib import suppress
+
+import pytest
+from sqlalchemy import create_engine, inspect
+
+from pillarbox import Event, Outbox, relay_for
+from pillarbox.db.connections.engines import create_own_engine
+from pillarbox.effects import Effects
+from pillarbox.ops.repair import effects
+from tests.support.cli.processes import Inline
+from tests.support.cli.shop import Shop, parked_event
+
+ANN, BOB = "ann@example.org", "bob@example.org"
+on_every_database = pytest.mark.parametrize("database_name", ["sqlite", "postgres", "mysql"], indirect=True)
+
+
+def tables_with(database: str, text: str) -> Iterator[str]:
+    engine = create_own_engine(database)
+    with engine.connect() as connection:
+        for table in inspect(connection).get_table_names():
+            values = [value for row in connection.exec_driver_sql(f"SELECT * FROM {table}") for value in row]
+            if any(text in str(bytes(value) if isinstance(value, memoryview) else value) for value in values):
+                yield table
+    engine.dispose()
+
+
+def publish(shop: Shop, address: str, user: int = 7) -> str:
+    engine = create_own_engine(shop.database)
+    with engine.begin() as connection:
+        event = Event({"email": address}, type="user.created", aggregate=("user", user))
+        added = Outbox(table_prefix=shop.table_prefix).add(connection, event, to="users")
+    engine.dispose()
+    if shop.broker:
+        relay_for(shop.database, shop.broker).run(until_empty=True)
+    return str(added.id)
+
+
+def park(shop: Shop, event_id: str, address: str, user: int = 7) -> None:
+    event = parked_event(event_id, event_id, f"IntegrityError: no country for {address}")
+    shop.park(event._replace(headers={**event.headers, "aggregateType": "user", "aggregateId": str(user)}))
+
+
+def fail_an_effect(shop: Shop, event_id: str, address: str) -> None:
+    def send(key: str) -> None:
+        raise TimeoutError(f"no answer for {address}")
+
+    engine = create_engine(shop.database)
+    with suppress(TimeoutError):
+        Effects("mail", engine).call(event_id, "send", send)
+    ((effect_id,),) = shop.rows(f"SELECT effect_id FROM pillarbox_inbox_effect WHERE event_id = '{event_id}'")
+    with engine.begin() as connection:
+        effects.resolve(connection, str(effect_id), effects.Decision("not_done", "bo", "checked", None))
+    engine.dispose()
+
+
+@on_every_database
+def test_no_error_text_outlives_the_erasure_of_a_pruned_event(inline: Inline, database_url: str) -> None:
+    shop = Shop.create(database_url, "database")
+    pruned = publish(shop, ANN)
+    park(shop, pruned, ANN)
+    fail_an_effect(shop, pruned, ANN)
+    for action in (["release"], ["discard", "--yes"]):
+        assert inline.run("failures", *action, pruned, "--consumer", "stock", "--reason", "r", env=shop.env).code == 0
+    assert {"pillarbox_inbox_repair", "pillarbox_inbox_audit"}.isdisjoint(tables_with(database_url, ANN))
+    assert shop.rows("SELECT error FROM pillarbox_inbox_repair") == [("IntegrityError",)] * 2
+    shop.execute("DELETE FROM pillarbox_event")
+    kept = publish(shop, BOB, user=8)
+    park(shop, kept, BOB, user=8)
+    fail_an_effect(shop, kept, BOB)
+    with_bob = set(tables_with(database_url, BOB))
+
+    assert inline.run("erase", "user", "7", "--yes", env=shop.env).code == 0
+
+    assert [*tables_with(database_url, ANN)] == []
+    assert set(tables_with(database_url, BOB)) == with_bob >= {"pillarbox_inbox_effect", "pillarbox_inbox_parked"}
+
+
+@on_every_database
+def test_error_texts_that_the_previous_release_has_stored_are_erased(inline: Inline, database_url: str) -> None:
+    shop = Shop.create(database_url, "database")
+    error, time = f"'KeyError: {ANN}'", "'2026-01-01 00:00:00'"
+    shop.execute(
+        "INSERT INTO pillarbox_inbox_repair (consumer, event_id, action, acted_at, acted_by, reason, attempts, error)"
+        f" VALUES ('stock', 'pruned', 'replay', {time}, 'bo', 'fixed', 1, {error})"
+    )
+    for table, column in (("audit", "detail"), ("inbox_audit", "detail"), ("inbox_audit", "error")):
+        shop.execute(
+            f"INSERT INTO pillarbox_{table} (action_id, action, acted_at, acted_by, subject, reason, outcome, {column})"
+            f" VALUES ('{column}', 'replay', {time}, 'bo', '', 'fixed', 'handler_failed', {error})"
+        )
+
+    assert inline.run("erase", "user", "7", "--yes", env=shop.env).code == 0
+
+    assert [*tables_with(database_url, ANN)] == []
+    assert shop.rows("SELECT reason, error FROM pillarbox_inbox_repair") == [("fixed", "KeyError")]
+
+
+def create_tenants(inline: Inline, broker_file: str) -> tuple[Shop, Shop, str]:
+    """Return two outboxes that each have a user 7 in one database broker, and the broker's database."""
+    log = f"sqlite:///{inline.folder / broker_file}"
+    acme = Shop.create(f"sqlite:///{inline.folder / 'acme.db'}", "database")
+    globex = Shop.create(f"sqlite:///{inline.folder / 'globex.db'}", f"database+{log}")
+    if acme.database != log:
+        acme = Shop(acme.database, globex.broker)
+    publish(acme, ANN)
+    publish(globex, BOB)
+    return acme, globex, log
+
+
+@pytest.mark.parametrize("broker_file", ["log.db", "acme.db"])
+def test_another_tenant_keeps_its_message_in_a_shared_broker(inline: Inline, broker_file: str) -> None:
+    acme, globex, log = create_tenants(inline, broker_file)
+    (inline.folder / "pillarbox.toml").write_text(
+        f'[outboxes.acme]\ndatabase = "{acme.database}"\nbroker = "{acme.broker}"\n'
+        f'[outboxes.globex]\ndatabase = "{globex.database}"\nbroker = "{globex.broker}"\n'
+    )
+
+    result = inline.run("erase", "user", "7", "--outbox", "acme", "--yes", "--include-unknown", "--json")
+
+    assert (result.code, result.json["events"]) == (0, 1)
+    assert [*tables_with(log, ANN), *tables_with(acme.database, ANN)] == []
+    assert [*tables_with(log, BOB)] == ["pillarbox_broker_message"]
+
+
+def test_a_message_of_an_unknown_outbox_is_reported_and_erased_only_on_request(inline: Inline) -> None:
+    acme, _, log = create_tenants(inline, "log.db")
+
+    result = inline.run("erase", "user", "7", "--yes", env=acme.env)
+
+    assert (result.code, "Not erased: 1 message" in result.out) == (1, True)
+    assert ([*tables_with(log, ANN)], [*tables_with(log, BOB)]) == ([], ["pillarbox_broker_message"])
+    assert inline.run("erase", "user", "7", "--yes", "--include-unknown", env=acme.env).code == 0
+    assert [*tables_with(log, BOB)] == []
+
+
+def test_another_tenant_keeps_its_dead_letter_in_a_shared_inbox(inline: Inline, sqlite_url: str) -> None:
+    settings = 'broker = "database"\n'
+    for name, address in (("acme", ANN), ("globex", BOB)):
+        shop = Shop.create(sqlite_url, "", f"{name}_")
+        park(shop, publish(shop, address), address)
+        settings += f'[outboxes.{name}]\ndatabase = "{sqlite_url}"\ntable_prefix = "{name}_"\n'
+    (inline.folder / "pillarbox.toml").write_text(settings)
+
+    assert inline.run("erase", "user", "7", "--outbox", "acme", "--yes", "--cancel-unsent").code == 0
+
+    assert [*tables_with(sqlite_url, ANN)] == []
+    assert "pillarbox_inbox_parked" in tables_with(sqlite_url, BOB)
