@@ -11,6 +11,8 @@ import pika
 import pytest
 from sqlalchemy import make_url
 
+from pillarbox.brokers.rabbitmq.subscriptions import read_subscriptions
+from pillarbox.events.destination import Destination
 from pillarbox_lab.proxy import FaultProxy
 from services.waiting import wait_until
 from tests.support.cli.processes import Cli
@@ -86,6 +88,9 @@ def test_the_documented_permissions_are_enough(on_each_version: Service, documen
         running.process.terminate()
         log = running.ended().err
     assert not re.search("WARNING|ERROR", log), log
+
+    lag = read_subscriptions(documented_users["relay"], [Destination("orders")], [], timeout=20)  # Pruning needs it.
+    assert ([item.source for item in lag.subscriptions], lag.problem) == (["queue:stock.orders"], "")
 
 
 @pytest.mark.long
