@@ -304,7 +304,7 @@ def commit_first_and_roll_back_second(session: Session, event_ids: str) -> None:
 @pytest.mark.parametrize("handlers", ["for one event", "for two types", "beside a batch handler"])
 def test_rollback_after_another_events_commit_is_not_a_success(worker: Worker, handlers: str) -> None:
     if handlers == "beside a batch handler":
-        worker.register(batched=True)
+        worker.register("write batch", batched=True)
     worker.register(batched=handlers == "for two types", then=commit_first_and_roll_back_second)
     worker.register(event_type="paid", batched=True, then=commit_first_and_roll_back_second)
     worker.add_records(insert_records, "d")
