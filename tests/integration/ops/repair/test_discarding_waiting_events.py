@@ -78,5 +78,8 @@ def test_event_is_not_published_while_it_is_discarded_together_with_the_failure_
         add(engine, "orders", 0, 10, 20)
         wait_for(engine, RETRY=1, HELD=2)
         retried, held, _ = column(engine, "SELECT event_id FROM pillarbox_event ORDER BY id")
-        assert inline.run("failures", "discard", retried, held, "--reason", "x", "--database", database_url).code == 0
+        result = inline.run("failures", "discard", retried, held, "--reason", "x", "--database", database_url)
+
+    assert (result.code, result.out) == (7, "Discarded 2 events.\n")  # The relay keeps trying the first one.
+    assert f"can still receive it: {retried}" in result.err
     assert [message.payload for message in broker.arrived] == [b"20"]
