@@ -97,4 +97,23 @@ async def add_with_async_drivers(
         await AsyncInbox("stock").once(proxy, "id")
 
 
-outbox.add(A(1))  # WRONG
+@stock.on
+def annotated(event: Received[A], session: Session) -> None:
+    box.add(session, B("b"))
+    box.add_all(session, [A(1), Event(B("b"))])
+    box.add(session, A("1"))  # WRONG
+    box.add(session, {"n": 1})  # WRONG
+    print(event.payload.text)  # WRONG
+
+
+@stock.on_batch(atomic=True)
+def annotated_batch(events: list[Received[A]]) -> None: ...
+
+
+@stock.on  # WRONG
+def payload_only(event: A) -> None: ...
+
+
+annotated(1, Session())  # WRONG
+outbox.add(A(1))
+outbox.add({"n": 1})  # WRONG

@@ -18,6 +18,7 @@ from pillarbox.errors import EventError
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import Event, to_message
 from pillarbox.events.message import Message
+from pillarbox.events.types import find_aggregate, find_destinations
 
 _added: Final = ContextVar[set[int] | None]("pillarbox_added_events", default=None)
 
@@ -32,21 +33,41 @@ def track_added_events(added: set[int]) -> Iterator[None]:
         _added.reset(token)
 
 
-def record_added(message: Message) -> None:
+def record_added(event: Event[object], message: Message) -> None:
     added = _added.get()
-    if added is not None:
-        added.add(_hash_content(message))
+    if added is None:
+        return
+
+    added.add(_hash_content(message))
+    if _is_complete_event(event.payload):  # The handler may return just the payload, which has no overridden key.
+        added.add(hash(message.payload))
 
 
-def is_added(event: Event[object], added: set[int]) -> bool:
-    """Return whether ``added`` has an event with the same type, key and payload."""
+def is_lost_event(value: object, added: set[int]) -> bool:
+    """Return whether ``value`` is an event, and ``added`` has none with the same type, key and payload."""
+    if isinstance(value, Event):
+        message = _encode(value)
+        return message is None or _hash_content(message) not in added
+
+    if _is_complete_event(value):
+        message = _encode(Event(value))
+        return message is None or hash(message.payload) not in added
+
+    return False
+
+
+def _is_complete_event(value: object) -> bool:
+    """Return whether the value's class declares an aggregate or a destination, and so is meant to be added as it is."""
+    return bool(find_aggregate(type(value)) or find_destinations(type(value)))
+
+
+def _encode(event: Event[object]) -> Message | None:
     try:
-        message = to_message(
+        return to_message(
             event, Destination(""), event_id=uuid4(), occurred_at=datetime.now(UTC), max_payload_bytes=sys.maxsize
         )
     except EventError:  # `add` would have refused it.
-        return False
-    return _hash_content(message) in added
+        return None
 
 
 def _hash_content(message: Message) -> int:

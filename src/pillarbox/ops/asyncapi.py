@@ -18,7 +18,7 @@ from pillarbox.events.codec import JSON
 from pillarbox.events.destination import Destination, destinations
 from pillarbox.events.message import AGGREGATE_ID, AGGREGATE_TYPE, CONTENT_TYPE, ID, OCCURRED_AT, TYPE, VERSION
 from pillarbox.events.schemas.json_schema import Schema, SchemaMode, generate_schema
-from pillarbox.events.types import declared_type, find_codec, find_declared_type
+from pillarbox.events.types import declared_type, find_codec, find_declared_type, find_destinations
 
 _Format = Literal["plain", "cloudevents", "received"]
 """How a message carries its ID and type. The format of a received message is up to its producer."""
@@ -71,15 +71,18 @@ def build_document(
         name = key if isinstance(key, str) else declared_type(key).name
         routes_by_name[name] = to
 
-    for name, to in routes_by_name.items():
+    sent_names = dict.fromkeys(routes_by_name)
+    sent_names |= dict.fromkeys(event.name for event in declared if find_destinations(event.payload_type))
+    for name in sent_names:
         for event in _find_versions(name, declared, routes):
-            for destination in destinations(to):
+            to = destinations(routes_by_name[name]) if name in routes_by_name else find_destinations(event.payload_type)
+            for destination in to:
                 channel_name, fields = _describe_destination(destination, name, broker.scheme)
                 channel = document.add_channel(channel_name, fields)
                 message = document.add_message(event, broker_format)
                 document.add_operation(action="send", name="send", channel=channel, message=message)
 
-    used_names = set(routes_by_name)
+    used_names = set(sent_names)
     for consumer in consumers:
         used_names.update(consumer.event_types)
         _add_consumer(document, consumer)

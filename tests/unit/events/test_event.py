@@ -157,7 +157,6 @@ def test_bytes_pass_untouched_under_their_content_type() -> None:
         ),
         (Event({}), UndeclaredEventTypeError, "dict does not declare an event type"),
         (Event({}, version=2), UndeclaredEventTypeError, "PB-015"),
-        ({"not": "an event"}, InvalidEventError, r"takes an Event, got dict.*Wrap it"),
     ],
 )
 def test_bad_input_is_refused_with_a_code_the_field_and_the_limit(
