@@ -24,7 +24,7 @@ from tests.support.databases.revisions import NEXT, add_revisions, read_index_ex
 from tests.support.outbox.shop import open_engine
 from tests.support.paths import ROOT
 
-CHECKSUMS = {1: "867b4dbc64e61d9d", 2: "0"}
+CHECKSUMS = {1: "867b4dbc64e61d9d", 2: "0109070dd60b12a6"}
 """Add an entry for each new revision. Never change the entry of a released one."""
 
 RELEASED_REVISION = 1
@@ -89,6 +89,11 @@ def test_the_statements_of_a_revision_never_change() -> None:
                 checksum.update(";".join(scripts.read_script(dialect, part, revision)).encode())
         checksums[revision] = checksum.hexdigest()[:16]
     assert checksums == CHECKSUMS, "existing databases would not get this change, so put it in a new revision"
+
+
+def test_the_changelog_has_the_upgrade_to_the_latest_revision() -> None:
+    changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+    assert f"\n## Upgrade to revision {scripts.latest_revision()} " in changelog
 
 
 def test_each_django_migration_installs_its_own_revision() -> None:
