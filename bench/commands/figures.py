@@ -108,8 +108,10 @@ def render_files(results: Results) -> dict[Path, str]:
     """Return the new content of every chart, and of every page that has generated sections."""
     pages = {
         PAGE: render_sections(results),
-        CHECKOUT / "docs/operations/sizing.md": render_sizing_sections(results),
-        CHECKOUT / "docs/operations/scaling.md": {"capacity": render_capacity(results)},
+        CHECKOUT / "docs/operations/scaling.md": {
+            **render_sizing_sections(results),
+            "capacity": render_capacity(results),
+        },
         CHECKOUT / "README.md": {"speed": render_speed(results, "en")},
         CHECKOUT / "README.zh-CN.md": {"speed": render_speed(results, "zh")},
     }

@@ -244,7 +244,7 @@ def test_each_key_stays_in_order_while_one_process_is_killed_and_another_is_froz
 
 @pytest.mark.long
 def test_the_example_in_the_guide_handles_its_event(cli: Cli, tmp_path: Path) -> None:
-    write_files("database-broker", tmp_path)
+    write_files("brokers", tmp_path)
     run_python(tmp_path, "shop.py")
     with cli.started("--app", "shop:box", "run", env={"PYTHONUNBUFFERED": "1"}) as running:
         running.until(lambda: "Shipping order 7" in running.out, 60)

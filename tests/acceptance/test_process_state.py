@@ -1,4 +1,4 @@
-"""No entry point changes the process-wide state of the application. See docs/operations/process.md."""
+"""No entry point changes the process-wide state of the application. See docs/operations/deployment.md."""
 
 import json
 import shutil

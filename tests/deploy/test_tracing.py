@@ -1,4 +1,4 @@
-"""The commands of docs/operations/tracing.md, with a Jaeger server."""
+"""The commands of docs/operations/monitoring.md, with a Jaeger server."""
 
 import os
 import re
@@ -46,7 +46,7 @@ def start_jaeger(orders: Orders) -> tuple[str, str]:
 
 
 def test_one_trace_leads_from_the_request_through_the_relay_to_the_handler(tmp_path: Path, postgres_url: str) -> None:
-    page = (ROOT / "docs/operations/tracing.md").read_text()
+    page = (ROOT / "docs/operations/monitoring.md").read_text()
     install, *exports, relay_command, consumer_command = map(shlex.split, re.findall(r"(?m)^\$ (.*)", page))
     assert install == ["pip", "install", *re.findall(r"(?m)^[\w-]+$", REQUIREMENTS.read_text())]
     packages = install_packages("tracing")

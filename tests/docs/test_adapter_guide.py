@@ -12,8 +12,7 @@ from pillarbox import Event, Outbox, sqlite_engine
 from pillarbox.db.schema import inbox_event
 from tests.support.cli.processes import Cli, environment
 from tests.support.docs.code_blocks import blocks
-from tests.support.docs.guides import GUIDES
-from tests.support.paths import python_path
+from tests.support.paths import ROOT, python_path
 from tests.support.servers.redis_server import own_redis
 
 pytestmark = pytest.mark.usefixtures("redis_url")  # The tests start their own servers, from the same download.
@@ -36,7 +35,7 @@ def broker(tmp_path: Path) -> Iterator[str]:
 
     with own_redis() as server:
         url = server.url.replace("redis://", "streams://")
-        for directive, code in blocks(GUIDES / "custom-broker.md"):
+        for directive, code in blocks(ROOT / "docs/reference/custom-broker.md"):
             with (tmp_path / directive.partition(": ")[2]).open("a") as file:
                 file.write(code.replace("streams://localhost:6379", url))
         yield url

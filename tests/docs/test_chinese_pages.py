@@ -14,6 +14,8 @@ REQUIRED_PAGES = [
     *(f"getting-started/{name}.md" for name in ("installation", "sqlalchemy", "django", "fastapi")),
     *(f"concepts/{page.name}" for page in (DOCS / "concepts").glob("*.md")),
     "guides/two-services.md",
+    "reference/glossary.md",
+    "reference/verify.md",
     "operations/checklist.md",
 ]
 TRANSLATED_PAGES = [page.relative_to(CHINESE).as_posix() for page in CHINESE.glob("**/*.md")]
@@ -50,7 +52,7 @@ def test_only_comments_are_ignored() -> None:
 def test_the_glossaries_define_the_same_terms() -> None:
     english, chinese = (
         re.findall(r"^## (.+)", page.read_text(encoding="utf-8").lower(), re.M)
-        for page in PAIRS["concepts/glossary.md"]
+        for page in PAIRS["reference/glossary.md"]
     )
     assert len(chinese) == len(english)
     for term, heading in zip(english, chinese, strict=True):

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.docs.code_blocks import blocks
-from tests.support.docs.guides import run_python
+from tests.support.docs.guides import read_section, run_python
 from tests.support.docs.quickstart import Reader
 from tests.support.paths import ROOT, python_path
 
@@ -124,7 +124,7 @@ assert calls == ["/charges", "/refunds", "/invoices", "/charges", "/shipments", 
 
 def test_the_flask_guide_reserves_its_order_once(tmp_path: Path) -> None:
     with Reader(tmp_path, Path(sys.executable).parent) as reader:
-        reader.follow((DOCS / "guides" / "flask.md").read_text(encoding="utf-8"))
+        reader.follow(read_section(DOCS / "guides" / "fastapi.md", "Flask"))
         reader.stop()
     count = "from shop import *; app.app_context().push(); print([row.order_id for row in Reservation.query])"
     assert run_python(tmp_path, "-c", count) == "[1]\n"

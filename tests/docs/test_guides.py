@@ -41,7 +41,7 @@ def test_version_1_is_converted(pillarbox_outbox):
 
 @pytest.mark.long
 def test_the_pytest_examples_pass(tmp_path: Path) -> None:
-    for guide in ("testing", "fault-injection", "schema-changes"):
+    for guide in ("testing", "development", "schema-changes"):
         write_files(guide, tmp_path)
     (tmp_path / "test_upcaster.py").write_text(UPCASTER_TEST)
     assert "5 passed" in run_python(tmp_path, "-m", "pytest", "-q")
@@ -141,6 +141,6 @@ def test_the_broker_guides_list_the_consumer_options(guide: str, source: type, e
 
 
 def test_the_guide_for_other_languages_lists_the_test_vectors() -> None:
-    guide = (GUIDES / "other-languages.md").read_text(encoding="utf-8")
+    guide = (GUIDES / "other-producers.md").read_text(encoding="utf-8")
     for key, key_hash, partition in VECTORS:
         assert f"| {f'`{key}`' if key else '(empty)'} | {key_hash} | {partition} |" in guide

@@ -9,6 +9,7 @@ import typer.main
 from pillarbox.cli.app import make_app
 from pillarbox.ops.doctor.runner import CHECKS
 from pillarbox.ops.search.reconcile.discrepancies import DiscrepancyKind
+from tests.support.docs.guides import read_section
 from tests.support.paths import ROOT
 
 OPERATIONS = ROOT / "docs" / "operations"
@@ -21,7 +22,7 @@ def read(name: str) -> str:
 
 
 def test_each_point_of_the_two_go_live_checklists_has_one_doctor_check() -> None:
-    origins = read("doctor.md").partition("## Where the checks come from")[2]
+    origins = read("troubleshooting.md").partition("## Where the checks come from")[2].partition("\n## ")[0]
     rows = re.findall(r"^\| `[\w-]+` \| ?(\d*) \| ?(\d*) \|$", origins, re.MULTILINE)
     assert sorted(int(kafka) for kafka, _ in rows if kafka) == list(range(1, 23))
     assert sorted(int(rabbitmq) for _, rabbitmq in rows if rabbitmq) == list(range(1, 9))
@@ -29,7 +30,8 @@ def test_each_point_of_the_two_go_live_checklists_has_one_doctor_check() -> None
 
 
 def test_each_kind_of_discrepancy_is_explained() -> None:
-    assert re.findall(r"^\| `(\w+)` \|", read("reconciliation.md"), re.MULTILINE) == list(DiscrepancyKind)
+    section = read_section(OPERATIONS / "troubleshooting.md", "reconcile")
+    assert re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE) == list(DiscrepancyKind)
 
 
 @pytest.mark.parametrize("name", PAGES)

@@ -34,10 +34,10 @@ def page() -> Iterator[Any]:
     ("query", "path"),
     [
         ("alert when relay is down", "operations/monitoring/"),
-        ("prove no events were lost", "operations/reconciliation/"),
+        ("prove no events were lost", "operations/troubleshooting/"),
         ("run consumer with systemd", "operations/deployment/"),
         ("systemd", "operations/deployment/"),
-        ("幂等", "zh/concepts/inbox/"),
+        ("幂等", "zh/concepts/how-it-works/"),
     ],
 )
 def test_the_search_finds_the_page_that_answers_the_query(page: Any, query: str, path: str) -> None:

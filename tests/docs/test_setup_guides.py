@@ -10,7 +10,7 @@ import pytest
 from tests.support.databases.revisions import CURRENT
 from tests.support.docs.bridge import write_guide
 from tests.support.docs.code_blocks import blocks
-from tests.support.docs.guides import GUIDES, run_python, write_files
+from tests.support.docs.guides import run_python, write_files
 from tests.support.extra_packages import install_packages
 from tests.support.paths import ROOT, python_path
 
@@ -78,7 +78,7 @@ def create_project(folder: Path, url: str, monkeypatch: pytest.MonkeyPatch) -> P
     for name, code in MODULES.items():
         (folder / name).write_text(code)
     run_python(folder, "-m", "alembic", "init", "migrations")
-    (snippet,) = [code for _, code in blocks(GUIDES / "database-migrations.md") if "target_metadata" in code]
+    (snippet,) = [code for _, code in blocks(ROOT / "docs/operations/checklist.md") if "target_metadata" in code]
     metadata, configure = re.split(r"# Further down.*\ncontext.configure\(", snippet)
     for name, old, new in (
         ("migrations/env.py", "connection=connection, target_metadata=target_metadata", configure.rstrip(")\n")),
@@ -158,7 +158,7 @@ print(sentry_sdk.VERSION[0], report["level"], exception["type"], exception["stac
 def test_sentry_gets_one_report_while_a_handler_keeps_failing(
     version: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ((_, setup),) = blocks(ROOT / "docs" / "operations" / "sentry.md")
+    (setup,) = [code for _, code in blocks(ROOT / "docs/operations/monitoring.md") if "sentry_sdk" in code]
     monkeypatch.setenv("SENTRY_DSN", "http://key@127.0.0.1:9/1")
     monkeypatch.setenv("PYTHONPATH", python_path(ROOT))
     if version == 2:

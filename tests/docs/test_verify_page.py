@@ -14,8 +14,8 @@ from pillarbox_lab.matrix.schedule import LabOptions
 from pillarbox_lab.model import Planned
 from tests.support.paths import ROOT
 
-ENGLISH = (ROOT / "docs/concepts/verify.md").read_text(encoding="utf-8")
-CHINESE = (ROOT / "docs/zh/concepts/verify.md").read_text(encoding="utf-8")
+ENGLISH = (ROOT / "docs/reference/verify.md").read_text(encoding="utf-8")
+CHINESE = (ROOT / "docs/zh/reference/verify.md").read_text(encoding="utf-8")
 LAST_COLUMN = re.compile(r"`([^`]+)` \|$", re.MULTILINE)
 COMMANDS = LAST_COLUMN.findall(ENGLISH)
 URLS = {"KAFKA_URL": "kafka://host:9092", "AMQP_URL": "amqp://host"}

@@ -38,7 +38,7 @@ def address(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 def test_only_events_that_the_endpoint_accepted_are_marked_as_sent(sqlite_url: str, address: str) -> None:
     example: dict[str, Any] = {}
-    exec(dict(blocks(ROOT / "docs" / "guides" / "custom-broker.md"))["file: webhook.py"], example)
+    exec(dict(blocks(ROOT / "docs" / "reference" / "custom-broker.md"))["file: webhook.py"], example)
     engine = sqlite_engine(sqlite_url)
     install(engine)
 

@@ -14,10 +14,11 @@ from tests.support.cli.shop import Shop
 from tests.support.paths import ROOT
 
 CHECKLIST = (ROOT / "docs/operations/checklist.md").read_text(encoding="utf-8")
+DEPLOYMENT = (ROOT / "docs/operations/deployment.md").read_text(encoding="utf-8")
 
 
 def read_init_arguments() -> list[str]:
-    (command,) = re.findall(r"each consuming service runs `pillarbox (init[^`]*)`", CHECKLIST)
+    (command,) = re.findall(r"each consuming service runs `pillarbox (init[^`]*)`", DEPLOYMENT)
     return command.split()
 
 

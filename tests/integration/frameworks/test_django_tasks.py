@@ -19,7 +19,7 @@ def test_the_cases_pass(sqlite_url: str, tmp_path: Path) -> None:
 @pytest.mark.long
 def test_the_tasks_in_the_guide_run_once(postgres_url: str, tmp_path: Path, kill_at: str | None) -> None:
     (app := tmp_path / "guide").mkdir()
-    write_files("django-tasks", app)
+    write_files("django", app)
     (app / "__init__.py").touch()
     if kill_at:  # Without a transaction, a task runs again after a crash.
         consumers = (app / "consumers.py").read_text()
@@ -41,7 +41,7 @@ def test_the_tasks_in_the_guide_run_once(postgres_url: str, tmp_path: Path, kill
 
 def test_another_backend_stops_only_the_task_consumer(sqlite_url: str, tmp_path: Path) -> None:
     (app := tmp_path / "guide").mkdir()
-    write_files("django-tasks", app)
+    write_files("django", app)
     (app / "__init__.py").touch()
     (app / "tasks.py").unlink()
     (app / "tests.py").write_text("import unittest\nclass Tests(unittest.TestCase):\n    def test(self): pass\n")

@@ -19,6 +19,13 @@ def write_files(guide: str, folder: Path) -> None:
             (folder / directive.removeprefix("file: ")).write_text(code)
 
 
+def read_section(page: Path, heading: str) -> str:
+    """Return the one second-level section whose heading contains this text."""
+    sections = page.read_text(encoding="utf-8").split("\n## ")[1:]
+    (section,) = [section for section in sections if heading in section.partition("\n")[0]]
+    return section
+
+
 def sql_blocks(guide: str) -> list[str]:
     return re.findall(r"^```sql\n(.*?)^```$", (GUIDES / f"{guide}.md").read_text(encoding="utf-8"), re.M | re.S)
 

@@ -18,7 +18,7 @@ def import_payment_guide(
     database: str, bank: Bank, folder: Path, monkeypatch: pytest.MonkeyPatch, *, slow_form: bool = False
 ) -> Iterator[dict[str, ModuleType]]:
     """Yield the modules `models`, `shop`, `billing` and `checkout`, after creating their tables."""
-    write_files("payments", folder)
+    write_files("external-effects", folder)
     (folder / "shop.py").write_text(Path(__file__).with_name("payment_shop.py").read_text())
     if slow_form:
         before, _, rest = (folder / "billing.py").read_text().partition('@billing.on("payment.requested")')

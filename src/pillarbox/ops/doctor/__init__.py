@@ -1,6 +1,6 @@
 """Check that an outbox and its servers are ready for production. `pillarbox doctor` runs these checks.
 
-`docs/operations/doctor.md` explains how to run the checks and read their results.
+`docs/operations/troubleshooting.md` explains how to run the checks and read their results.
 """
 
 from pillarbox.ops.doctor.context import Options

@@ -15,6 +15,7 @@ from sqlalchemy.orm import Session
 from pillarbox import Event, FailedEvent, FailurePolicy, Pillarbox, Received, is_background_work, relay_for
 from tests.support.brokers.any_broker import open_broker
 from tests.support.cli.processes import environment
+from tests.support.docs.code_blocks import blocks
 from tests.support.extra_packages import install_packages
 from tests.support.paths import ROOT, python_path
 from tests.support.programs import monitored_app
@@ -30,7 +31,7 @@ VARIABLES = {
     **{f"OTEL_{signal}_EXPORTER": "none" for signal in ("TRACES", "METRICS", "LOGS")},
     **{f"DD_{name}_ENABLED": "0" for name in ("INSTRUMENTATION_TELEMETRY", "REMOTE_CONFIGURATION", "CRASHTRACKING")},
     "DD_TRACE_AGENT_URL": "http://127.0.0.1:1",
-    "DD_UNLOAD_MODULES_FROM_SITECUSTOMIZE": "0",  # See docs/operations/tracing.md.
+    "DD_UNLOAD_MODULES_FROM_SITECUSTOMIZE": "0",  # See docs/operations/monitoring.md.
     "NEW_RELIC_DEVELOPER_MODE": "true",
     "NEW_RELIC_LICENSE_KEY": "0" * 40,
     "NEW_RELIC_HOST": "127.0.0.1",
@@ -69,7 +70,9 @@ def test_an_idle_minute_creates_no_trace(request: pytest.FixtureRequest, tmp_pat
     tool, database, broker_name = case.split()
     url = request.getfixturevalue(f"{database.replace('asyncpg', 'postgres')}_url")
     url = url.replace("psycopg", "asyncpg") if database == "asyncpg" else url
-    (recipe,) = re.findall(r"(?s)```python[^\n]*\n(.*?)```", (ROOT / "docs/operations/tracing.md").read_text())
+    (recipe,) = [
+        code for note, code in blocks(ROOT / "docs/operations/monitoring.md") if "test_monitoring_tools" in note
+    ]
     (tmp_path / "recipe.py").write_text(recipe)
 
     with open_broker(request, broker_name) as broker:

@@ -23,7 +23,7 @@ _MAX_IDLE_SECONDS: Final = 86_400
 )
 def inbox_in_use(context: CheckContext) -> Iterator[Evidence]:
     """Look for consumers whose last inbox record is over a day old. Consumers without any record cannot be found."""
-    fix = "pillarbox consume MODULE:CONSUMER  # or use Inbox in your own handlers, see docs/guides/inbox.md"
+    fix = "pillarbox consume MODULE:CONSUMER  # or use Inbox in your own handlers, see docs/guides/other-producers.md"
     for name, seconds in context.require_consumers().items():
         text = f"the consumer {name} last processed an event {age(seconds)} ago"
         is_idle = seconds > _MAX_IDLE_SECONDS and not context.outbox.is_inbox_only
