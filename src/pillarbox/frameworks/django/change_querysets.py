@@ -131,7 +131,11 @@ def _match_conflicts(model: Any, rows: Sequence[Any], unique_fields: Sequence[st
         fields = [meta.pk if name == "pk" else meta.get_field(name) for name in names or ()]
         for row in rows:
             values = {each.attname: getattr(row, each.attname) for each in fields if not _is_generated(each)}
-            if not fields or len(values) < len(fields) or any(hasattr(v, "resolve_expression") for v in values.values()):
+            if (
+                not fields
+                or len(values) < len(fields)
+                or any(hasattr(v, "resolve_expression") for v in values.values())
+            ):
                 raise UnpublishableWriteError(
                     f"The database computes a unique value of {model.__name__}, so the rows that update_conflicts"
                     " changes cannot be found.",

@@ -1,0 +1,75 @@
+from uuid import uuid4
+
+from django.db import models
+
+from pillarbox import Event
+from pillarbox.frameworks.django import PublishesChanges
+
+
+def describe(row, deleted, **values):
+    return Event({} if deleted else values, type="deleted" if deleted else "changed", aggregate=("row", row.pk))
+
+
+class Shelf(models.Model):
+    pass
+
+
+class Tag(models.Model):
+    pass
+
+
+class BookQuerySet(models.QuerySet):
+    def hide(self):
+        return self.update(hidden=True)
+
+
+class VisibleBooks(models.Manager):
+    use_in_migrations = True
+
+    def get_queryset(self):
+        return BookQuerySet(self.model, using=self._db).filter(hidden=False)
+
+
+class Book(PublishesChanges, models.Model):
+    isbn = models.CharField(max_length=20, unique=True, null=True)
+    stock = models.IntegerField(default=0)
+    hidden = models.BooleanField(default=False)
+    shelf = models.ForeignKey(Shelf, models.CASCADE, null=True, related_name="books")
+    display = models.ForeignKey(Shelf, models.SET_NULL, null=True, related_name="displayed")
+    reserve = models.ForeignKey(Shelf, models.SET_DEFAULT, null=True, default=None, related_name="reserved")
+    tags = models.ManyToManyField(Tag)
+
+    objects = VisibleBooks()
+    publish_with = ("tags",)
+
+    def to_event(self, deleted):
+        return describe(self, deleted, **({} if deleted else self.values()))
+
+    def values(self):
+        names = ("isbn", "stock", "hidden", "shelf_id", "display_id", "reserve_id")
+        return {name: getattr(self, name) for name in names} | {"tags": sorted(tag.pk for tag in self.tags.all())}
+
+
+class Paperback(Book):
+    class Meta:
+        proxy = True
+
+
+class Atlas(Book):
+    maps = models.IntegerField(default=0)
+
+
+class Author(PublishesChanges, models.Model):
+    name = models.CharField(max_length=20)
+
+    def to_event(self, deleted):
+        return None if self.name == "secret" else describe(self, deleted, name=self.name)
+
+
+class Coupon(PublishesChanges, models.Model):
+    id = models.UUIDField(primary_key=True, default=uuid4)
+    code = models.CharField(max_length=20, unique=True)
+    percent = models.IntegerField()
+
+    def to_event(self, deleted):
+        return describe(self, deleted, percent=self.percent)
