@@ -19,7 +19,7 @@ from uuid import UUID
 
 from pillarbox.events.columns import get_columns, get_types
 
-Schema = Mapping[str, Any]
+CoreSchema = Mapping[str, Any]
 Check = Callable[[list[Any]], bool]
 """Returns whether all these values of one field arrive unchanged."""
 
@@ -101,11 +101,11 @@ def _require(condition: object) -> None:
         raise _UnknownSchemaError
 
 
-def _require_known(schema: Schema) -> None:
+def _require_known(schema: CoreSchema) -> None:
     _require(schema["type"] in _KNOWN_KEYS and schema.keys() <= _KNOWN_KEYS[schema["type"]] | _HARMLESS_KEYS)
 
 
-def _create_check(schema: Schema, definitions: Mapping[str, Schema]) -> Check:
+def _create_check(schema: CoreSchema, definitions: Mapping[str, CoreSchema]) -> Check:
     _require_known(schema)
     match schema["type"]:
         case "definitions":
@@ -135,7 +135,7 @@ def _create_check(schema: Schema, definitions: Mapping[str, Schema]) -> Check:
             return _combine(cls, schema, check_values)
 
 
-def _combine(cls: type, schema: Schema, check_values: Check | None) -> Check:
+def _combine(cls: type, schema: CoreSchema, check_values: Check | None) -> Check:
     """Return a check of the exact type, then of the values, and then of the schema's limits."""
     bounds = [(*_BOUNDS[key], schema[key]) for key in schema.keys() & _BOUNDS]
     lengths = [(*_LENGTHS[key], schema[key]) for key in schema.keys() & _LENGTHS]
@@ -154,14 +154,14 @@ def _combine(cls: type, schema: Schema, check_values: Check | None) -> Check:
     return check
 
 
-def _create_choice_check(schema: Schema) -> Check:
+def _create_choice_check(schema: CoreSchema) -> Check:
     choices = schema.get("expected") or schema.get("members") or []
     encoded = choices if schema["type"] == "literal" else [member.value for member in choices]
     _require(get_types(encoded) in ({str}, {int}))
     return _combine(type(choices[0]), schema, lambda values: all(map(choices.__contains__, values)))
 
 
-def _create_model_check(schema: Schema, definitions: Mapping[str, Schema]) -> Check:
+def _create_model_check(schema: CoreSchema, definitions: Mapping[str, CoreSchema]) -> Check:
     config = schema.get("config", {})
     _require(config.keys() <= _HARMLESS_CONFIG and config.get("validate_by_alias", True))
     _require(config.get("extra_fields_behavior") != "allow" and not schema.get("custom_init"))

@@ -1,8 +1,8 @@
 """Recognize the earlier formats of revision 1.
 
-Revision 1 exists in seven formats, and ``0001_*.sql`` creates the last one. Revision 2 therefore begins with the scripts
-``0002_*_earlier.sql``, which convert the other six. They change nothing in tables that need no conversion, so printed
-SQL always has them. `install` skips them if it can, because they lock the busiest tables.
+Revision 1 exists in seven formats, and ``0001_*.sql`` creates the last one. Revision 2 therefore begins with the
+scripts ``0002_*_earlier.sql``, which convert the other six. They change nothing in tables that need no conversion, so
+printed SQL always has them. `install` skips them if it can, because they lock the busiest tables.
 
 Besides the columns and indexes, they convert stored tasks, which were events for a RabbitMQ exchange:
 
