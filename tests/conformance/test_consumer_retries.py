@@ -18,7 +18,7 @@ from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.core.consumer.running.loop import ConsumerLoop
 from pillarbox.core.inbox.parking import hash_key
 from pillarbox.db.schema import inbox_hold, inbox_parked
-from pillarbox.errors import RetryLaterError
+from pillarbox.errors import HandlerMovedError, RetryLaterError
 from pillarbox_lab.conformance.consumer_harness import WAIT, BrokerUnderTest, ConsumerHarness, Thing, write_effect
 from services.waiting import wait_until
 from tests.support.brokers.database import DatabaseUnderTest
@@ -91,7 +91,7 @@ def read_delay(harness: ConsumerHarness, n: int) -> float:
 
 
 class SucceededHandlers:
-    def test_retries_and_a_replay_skip_them_unless_they_were_renamed(self, harness: ConsumerHarness) -> None:
+    def test_retries_and_a_replay_skip_them_and_a_rename_is_refused(self, harness: ConsumerHarness) -> None:
         email, sms, crm = Service(), Service(), Service(0)
 
         def deploy(consumer: Consumer, sms_name: str) -> Consumer:
@@ -105,8 +105,11 @@ class SucceededHandlers:
 
         crm.errors.clear()
         harness.act(old, "replay", *ids)
-        run_until(deploy(harness.consumer(old.name), "renamed"), applied=1)
-        assert (email.calls[0], sms.calls[0], crm.calls[0]) == (1, 2, 4)
+        with pytest.raises(HandlerMovedError):
+            deploy(harness.consumer(old.name), "renamed").start()
+
+        run_until(deploy(harness.consumer(old.name), "sms"), applied=1)
+        assert (email.calls[0], sms.calls[0], crm.calls[0]) == (1, 1, 4)
 
     @pytest.mark.parametrize("keys", [1, 6])
     def test_batch_handler_gets_each_event_once(self, harness: ConsumerHarness, keys: int) -> None:

@@ -55,7 +55,11 @@ class MemorySettlement:
         )
         parked = sum([self._park(outcome, ready) for outcome in settlement.parked if self._is_owned(outcome.key)])
         parked += sum(
-            [self._park(outcome, parked_rows) for outcome in settlement.parked_again if self._is_owned(outcome.key)]
+            [
+                self._park_again(outcome, settlement)
+                for outcome in settlement.parked_again
+                if self._is_owned(outcome.key)
+            ]
         )
         for hold in settlement.holds:
             if (
@@ -120,6 +124,16 @@ class MemorySettlement:
 
         self.vanished.append(outcome.key)
         return False
+
+    def _park_again(self, outcome: Parked, settlement: Settlement) -> bool:
+        """Park a parked delivery again, unless an earlier try of this settlement has done so."""
+        row = self.tables.parked.get(outcome.key)
+        is_unchanged = settlement.first_error_times.setdefault(outcome.key, row) == row
+        if is_unchanged or row is None or row.state == "DISCARDED":
+            return self._park(outcome, self.tables.parked)
+
+        self.missing_heads.add((outcome.key.id, outcome.ordering_key.destination_hash))
+        return True
 
     def _write_hold(self, hold: Hold) -> None:
         due_at = None if hold.due_in is None else self.now + timedelta(seconds=hold.due_in)

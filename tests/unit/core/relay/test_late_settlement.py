@@ -77,8 +77,7 @@ def test_repeated_settlement_does_not_restore_the_hold_of_a_replayed_event(harne
     assert [delivery.key for delivery in harness.store.read_parked(ordering_key, 10, 1_000).deliveries] == [head.key]
 
 
-def test_repeated_settlement_of_a_last_retry_leaves_a_dead_letter_that_can_be_replayed_again(harness: Harness) -> None:
-    """The first replay is undone, because a replayed row looks like one that this settlement has not written yet."""
+def test_repeated_settlement_of_a_last_retry_does_not_undo_a_replay(harness: Harness) -> None:
     relay = ManualRelay(harness.store).enter()
     (head,) = relay.read()
     partition_nos = [head.key.partition_no]
@@ -88,7 +87,7 @@ def test_repeated_settlement_of_a_last_retry_leaves_a_dead_letter_that_can_be_re
     harness.replay()
 
     harness.store.settle(settlement)
-    assert [hold.mode for hold in harness.store.holds(partition_nos, drain_only=False)] == ["dead"]
 
-    harness.replay()  # This fails unless the event is a dead letter.
     assert [hold.mode for hold in harness.store.holds(partition_nos, drain_only=False)] == ["drain"]
+    parked = harness.store.read_parked(ordering_key_of(head), 10, 1_000)
+    assert [delivery.key for delivery in parked.deliveries] == [head.key]

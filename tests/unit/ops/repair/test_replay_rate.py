@@ -58,14 +58,8 @@ def dead_letters(tmp_path: Path) -> Iterator[DeadLetters]:
 
 
 def replay_all(transactions: Transactions, selection: FailureFilter, **options: object) -> Iterator[int]:
-    return apply(
-        transactions,
-        take_snapshot(RelayOwner(transactions), selection)[0],
-        "replay",
-        by="me",
-        reason="",
-        **options,
-    )
+    snapshot = take_snapshot(RelayOwner(transactions), selection)[0]
+    return (batch.changed for batch in apply(transactions, snapshot, "replay", by="me", reason="", **options))
 
 
 def test_a_rate_of_100_takes_5_seconds_for_500(dead_letters: DeadLetters) -> None:
