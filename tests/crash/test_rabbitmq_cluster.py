@@ -43,7 +43,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     with rabbitmq_cluster() as cluster:
         # The nodes share a host, so their management APIs cannot have the default port.
         apis = {node.layout.port(AMQP): node.management for node in cluster.nodes}
-        monkeypatch.setattr("pillarbox.brokers.rabbitmq.inspection._default_address", lambda node: apis[node.port])
+        monkeypatch.setattr("pillarbox.brokers.rabbitmq.management_api._default_address", lambda node: apis[node.port])
         yield cluster
 
 

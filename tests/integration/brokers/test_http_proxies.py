@@ -10,7 +10,7 @@ import pika
 import pytest
 
 from pillarbox import PillarboxError
-from pillarbox.brokers.rabbitmq.inspection import ManagementApi
+from pillarbox.brokers.rabbitmq.management_api import ManagementApi
 from pillarbox.brokers.rabbitmq.source import RabbitSource
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.brokers.sqs.client import Client, RequestError, parse_aws_url

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from pillarbox.brokers.loop_thread import LoopThread
-from pillarbox.brokers.rabbitmq.inspection import open_management_api
+from pillarbox.brokers.rabbitmq.management_api import open_management_api
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox_lab.brokers import open_publisher
 from tests.support.servers.nats_server import own_nats

@@ -93,7 +93,7 @@ def test_the_next_host_is_asked_if_the_first_does_not_answer(
 ) -> None:
     # The hosts are all local, so their APIs cannot have the default port.
     addresses = {"first": f"http://127.0.0.1:{api.port}", "second": management_address(rabbitmq4_url)}
-    monkeypatch.setattr("pillarbox.brokers.rabbitmq.inspection._default_address", lambda node: addresses[node.host])
+    monkeypatch.setattr("pillarbox.brokers.rabbitmq.management_api._default_address", lambda node: addresses[node.host])
     bind_queue(rabbitmq4_url, "orders", "stock.orders")
     getattr(api, fault)()
     url = f"amqp://guest:guest@first,second/{make_url(rabbitmq4_url).database}"

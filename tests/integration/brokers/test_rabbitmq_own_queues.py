@@ -16,7 +16,7 @@ from sqlalchemy import make_url
 from pillarbox import Consumer, ConsumerSettings, Pillarbox, PillarboxError, install
 from pillarbox.brokers.queues import ConsumerQueue
 from pillarbox.brokers.rabbitmq.declaring import declare_queues
-from pillarbox.brokers.rabbitmq.inspection import ManagementApi
+from pillarbox.brokers.rabbitmq.management_api import ManagementApi
 from pillarbox.brokers.rabbitmq.source import RabbitSource
 from pillarbox.brokers.rabbitmq.subscriptions import read_subscriptions
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url

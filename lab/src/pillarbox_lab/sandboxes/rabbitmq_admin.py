@@ -22,7 +22,7 @@ from pika.exceptions import AMQPError, ChannelClosedByBroker
 from pillarbox.brokers.loop_thread import LoopThread
 from pillarbox.brokers.rabbitmq.connection import connect
 from pillarbox.brokers.rabbitmq.errors import describe_error, translate_connect_error
-from pillarbox.brokers.rabbitmq.inspection import ManagementApi
+from pillarbox.brokers.rabbitmq.management_api import ManagementApi
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox.errors import BrokerError, BrokerUnavailableError
 from pillarbox_lab.sandboxes.reservations import (

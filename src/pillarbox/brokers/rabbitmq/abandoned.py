@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator
 from typing import Final
 
 from pillarbox.brokers.rabbitmq.declaring import matches_everything
-from pillarbox.brokers.rabbitmq.inspection import ManagementApi
+from pillarbox.brokers.rabbitmq.management_api import ManagementApi
 from pillarbox.brokers.rabbitmq.subscriptions import count_queues
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.errors import PillarboxError

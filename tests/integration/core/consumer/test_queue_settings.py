@@ -14,7 +14,7 @@ from sqlalchemy import Engine, make_url
 
 from pillarbox import Consumer, Received
 from pillarbox.brokers.rabbitmq import takeover
-from pillarbox.brokers.rabbitmq.inspection import open_management_api
+from pillarbox.brokers.rabbitmq.management_api import open_management_api
 from pillarbox.core.consumer.running.single_fetcher import MAX_LEASE_SECONDS
 from pillarbox.core.inbox import heartbeats
 from pillarbox.core.inbox.fetch_leases import LeaseOwner
