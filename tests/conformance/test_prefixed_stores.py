@@ -11,10 +11,10 @@ from sqlalchemy import Engine
 
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.migrations.install import install
-from pillarbox_lab.conformance.store import StoreConformance
 from services.access import fresh_database
 from tests.support.outbox.sql_outbox import TABLES, SqlOutbox
 from tests.support.plugins.services_fixtures import require_server
+from tests.support.store.conformance import StoreConformance
 
 PREFIX = "shop_"
 FAMILIES = (

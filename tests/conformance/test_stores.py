@@ -10,14 +10,14 @@ from pillarbox.core.relay.store import Delivery, DeliveryKey, OrderingKey
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox_lab.conformance.store import StoreConformance
-from pillarbox_lab.conformance.store_harness import StoreCapabilities, StoredReceipt
-from pillarbox_lab.memory_store.outbox import MemoryOutbox, MemoryTransaction, ReadyRow
-from pillarbox_lab.memory_store.store import MemoryStore
 from services.access import DATABASES, fresh_database
 from tests.support.fake_clock import FakeClock
+from tests.support.memory_store.outbox import MemoryOutbox, MemoryTransaction, ReadyRow
+from tests.support.memory_store.store import MemoryStore
 from tests.support.outbox.sql_outbox import SqlOutbox
 from tests.support.plugins.services_fixtures import require_server
+from tests.support.store.conformance import StoreConformance
+from tests.support.store.harness import StoreCapabilities, StoredReceipt
 
 
 class InMemory:

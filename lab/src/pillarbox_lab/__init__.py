@@ -10,5 +10,5 @@ Start with `model`, which defines the lab's terms and data types. Each command h
 
 The commands share `sandboxes` (temporary databases and topics), `processes` (child processes that can be paused and
 killed) and `proxy` (network faults).
-`conformance` and `memory_store` are for testing a broker adapter or a relay's store.
+`conformance` is for testing a broker adapter.
 """

@@ -10,9 +10,9 @@ from pillarbox.core.relay.repair.failures import FailureFilter
 from pillarbox.core.relay.store import SettleResult
 from pillarbox.events.destination import Destination
 from pillarbox.ops.queries.facts import count_deliveries
-from pillarbox_lab.conformance.store_harness import event, park
 from tests.support.outbox.sql_outbox import SqlOutbox
 from tests.support.relay.dead_letters import replay_matching
+from tests.support.store.harness import event, park
 
 pytestmark = pytest.mark.services
 

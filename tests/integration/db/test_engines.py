@@ -24,9 +24,9 @@ from pillarbox.errors import (
     TablesMissingError,
     UsedAfterForkError,
 )
-from pillarbox_lab.conformance.store_harness import event, park
 from tests.support.deadlines import FOREVER
 from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.store.harness import event, park
 
 
 def connection_error(url: str) -> PillarboxError:

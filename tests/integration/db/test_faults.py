@@ -14,11 +14,11 @@ from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.store import Delivery, PendingWork, Settlement, SettleResult, Span
 from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.errors import DatabaseBusyError
-from pillarbox_lab.conformance.store_harness import ManualRelay, hold_on, park
-from pillarbox_lab.conformance.store_harness import event as message
 from services.access import DATABASES
 from services.waiting import wait_until
 from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.store.harness import ManualRelay, hold_on, park
+from tests.support.store.harness import event as message
 
 pytestmark = [pytest.mark.services, pytest.mark.matrix("each_case_on_mysql_and_postgres")]
 each_server = pytest.mark.parametrize("shared_outbox", DATABASES, indirect=True)

@@ -14,12 +14,12 @@ from pillarbox.core.outbox.sql import insert
 from pillarbox.db import clock
 from pillarbox.effects import Effects
 from pillarbox.events.ids import EventIdGenerator
-from pillarbox_lab.conformance.store_harness import event
 from services.waiting import wait_until
 from tests.support.cli.processes import Finished, Inline
 from tests.support.cli.shop import Shop
 from tests.support.servers.nats_server import Streams
 from tests.support.servers.rabbitmq_broker import bind_queue
+from tests.support.store.harness import event
 
 QUERIES = ("--business", "SELECT event_id FROM orders", "--applied", "stock=SELECT event_id FROM reserved")
 

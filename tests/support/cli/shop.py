@@ -15,7 +15,7 @@ from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.store import FailureCause
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox_lab.brokers import open_publisher
-from pillarbox_lab.conformance.store_harness import ManualRelay, park
+from tests.support.store.harness import ManualRelay, park
 
 
 def parked_event(

@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 
 from pillarbox.events.destination import Topic
 from pillarbox.events.partitions import hash_of, partition_of
-from pillarbox_lab.conformance.store_harness import event
 from tests.support.outbox.sql_outbox import SUBTRACT_SECONDS, SqlOutbox
+from tests.support.store.harness import event
 
 DAY = 86_400
 NOW = {"postgresql": "clock_timestamp()", "mysql": "UTC_TIMESTAMP(6)", "sqlite": "'now'"}

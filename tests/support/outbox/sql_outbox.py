@@ -18,7 +18,7 @@ from pillarbox.db.inspection import detect_capabilities
 from pillarbox.db.migrations.install import install
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox_lab.conformance.store_harness import ManualRelay, StoreCapabilities, StoredReceipt
+from tests.support.store.harness import ManualRelay, StoreCapabilities, StoredReceipt
 
 SUBTRACT_SECONDS = {
     "postgresql": "{column} - {seconds} * interval '1 second'",

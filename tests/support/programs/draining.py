@@ -7,7 +7,7 @@ from unittest.mock import patch
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.store import Span
 from pillarbox.db.connections.engines import create_own_engine
-from pillarbox_lab.conformance.store_harness import PARTITIONS, ManualRelay
+from tests.support.store.harness import PARTITIONS, ManualRelay
 
 ALL_PARTITIONS = [Span(number, 0) for number in range(PARTITIONS)]
 

@@ -2,9 +2,9 @@
 
 from pillarbox.events.message import Message
 from pillarbox.support.config.retry import RetryPolicy
-from pillarbox_lab.conformance.store_harness import event
-from pillarbox_lab.memory_store.outbox import MemoryOutbox
+from tests.support.memory_store.outbox import MemoryOutbox
 from tests.support.relay_intervals import settings_with_intervals
+from tests.support.store.harness import event
 
 SETTINGS = settings_with_intervals(
     lease=6.0,

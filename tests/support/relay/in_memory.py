@@ -10,9 +10,9 @@ from pillarbox.core.relay import RelaySettings
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.events.message import Message
 from pillarbox.support.config.retry import RetryPolicy
-from pillarbox_lab.memory_store.outbox import MemoryOutbox
-from pillarbox_lab.memory_store.store import MemoryStore
 from tests.support.brokers.memory_publisher import MemoryPublisher
+from tests.support.memory_store.outbox import MemoryOutbox
+from tests.support.memory_store.store import MemoryStore
 from tests.support.relay_intervals import settings_with_intervals
 
 FAST_RETRY = RetryPolicy(base=0.01, cap=0.02, max_attempts=3, jitter=False)

@@ -13,11 +13,11 @@ from pillarbox.core.relay.run_state import RunState
 from pillarbox.core.relay.settling import Settler
 from pillarbox.events.destination import Topic
 from pillarbox.support.config.retry import RetryPolicy
-from pillarbox_lab.memory_store.outbox import MemoryOutbox
-from pillarbox_lab.memory_store.store import MemoryStore
 from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.deadlines import FOREVER
 from tests.support.fake_clock import FakeClock
+from tests.support.memory_store.outbox import MemoryOutbox
+from tests.support.memory_store.store import MemoryStore
 from tests.support.relay.failures import key_in_partition
 from tests.support.relay.in_memory import message
 

@@ -6,8 +6,8 @@ from contextlib import contextmanager
 from sqlalchemy import Connection
 
 from pillarbox.core.outbox.sql import insert
-from pillarbox_lab.conformance.store_harness import event
 from tests.support.relay.process_harness import RelayHarness
+from tests.support.store.harness import event
 
 
 def add(connection: Connection, key: str, count: int = 1) -> None:

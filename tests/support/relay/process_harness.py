@@ -13,9 +13,9 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 
-from pillarbox_lab.conformance.store_harness import event
 from tests.support.cli.processes import Started, environment
 from tests.support.rounds.harnesses import SqlHarness
+from tests.support.store.harness import event
 
 KEYS = ("k0", "k1", "k2", "k3", "k4", "k5")
 

@@ -19,8 +19,8 @@ from pillarbox.db.migrations.install import install
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import PARTITIONS, hash_of, key_hash_of, partition_of
-from pillarbox_lab.memory_store.outbox import NEVER, MemoryOutbox, MemoryTransaction
-from pillarbox_lab.memory_store.store import MemoryStore
+from tests.support.memory_store.outbox import NEVER, MemoryOutbox, MemoryTransaction
+from tests.support.memory_store.store import MemoryStore
 
 UNORDERED = "anything"
 """The event type of events that have a key but are added with ``ordered=False``."""

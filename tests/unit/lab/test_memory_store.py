@@ -24,9 +24,9 @@ from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of
-from pillarbox_lab.memory_store.outbox import MemoryOutbox
-from pillarbox_lab.memory_store.store import MemoryStore
 from tests.support.fake_clock import FakeClock
+from tests.support.memory_store.outbox import MemoryOutbox
+from tests.support.memory_store.store import MemoryStore
 
 OCCURRED_AT = datetime(2026, 1, 1, tzinfo=UTC)
 

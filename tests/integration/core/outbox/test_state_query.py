@@ -14,9 +14,9 @@ from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.events.destination import Exchange
 from pillarbox.events.event import Event
 from pillarbox.ops.queries.facts import count_deliveries
-from pillarbox_lab.conformance.store_harness import ManualRelay
 from tests.support.outbox.shop import installed
 from tests.support.outbox.state_query import STATE_QUERY
+from tests.support.store.harness import ManualRelay
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

@@ -34,12 +34,12 @@ from pillarbox.errors import (
 )
 from pillarbox.ops.queries.facts import count_deliveries
 from pillarbox.support.config.models import RetentionConfig
-from pillarbox_lab.conformance.store_harness import ManualRelay
 from services.access import DATABASES, fresh_database
 from tests.support.databases.revisions import CURRENT, NEXT, add_next_revision, run_script
 from tests.support.outbox.pruning import run
 from tests.support.outbox.sql_outbox import TABLES
 from tests.support.plugins.services_fixtures import require_server
+from tests.support.store.harness import ManualRelay
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

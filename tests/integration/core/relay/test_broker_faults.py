@@ -15,7 +15,6 @@ from pillarbox.core.relay.batch import Batch
 from pillarbox.core.relay.sender import Sender
 from pillarbox.ops.status.monitor import Monitor
 from pillarbox_lab.brokers import make_publisher
-from pillarbox_lab.conformance.store_harness import event
 from pillarbox_lab.proxy import FaultProxy
 from services.access import bootstrap_of, unique
 from services.process import ServiceError
@@ -27,6 +26,7 @@ from tests.support.relay.running import find_delivery_problems, running_relay
 from tests.support.servers.kafka_broker import kafka_broker
 from tests.support.servers.kafka_requests import KafkaProxy, remove_offset
 from tests.support.servers.rabbitmq_broker import rabbit_broker
+from tests.support.store.harness import event
 
 LEASE = 3.0
 

@@ -4,9 +4,9 @@ import pytest
 
 from pillarbox import Topic
 from pillarbox.core.relay.store import Progress, Sent, Settlement
-from pillarbox_lab.conformance.store_harness import event
 from tests.support.outbox.fixtures import outbox, shared_outbox
 from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.store.harness import event
 
 __all__ = ["outbox", "shared_outbox"]
 

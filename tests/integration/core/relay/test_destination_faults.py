@@ -13,7 +13,6 @@ from pillarbox.core.outbox.sql import insert
 from pillarbox.ops.status.monitor import Monitor
 from pillarbox.support.config.retry import RetryPolicy
 from pillarbox_lab.brokers import make_publisher
-from pillarbox_lab.conformance.store_harness import event
 from services.access import unique
 from services.waiting import wait_until
 from tests.support.relay.order import in_topic
@@ -22,6 +21,7 @@ from tests.support.relay.running import find_delivery_problems, running_relay
 from tests.support.servers.kafka_broker import PASSWORD, KafkaBroker
 from tests.support.servers.nats_server import Streams
 from tests.support.servers.rabbitmq_broker import rabbit_broker
+from tests.support.store.harness import event
 
 pytestmark = pytest.mark.services
 

@@ -23,7 +23,6 @@ from pillarbox.frameworks.celery.capture import capture_events
 from pillarbox.frameworks.dramatiq import configure
 from pillarbox.support.config.retry import RetryPolicy
 from pillarbox_lab.brokers import make_publisher
-from pillarbox_lab.conformance.store_harness import event
 from pillarbox_lab.proxy import Endpoint, FaultProxy
 from services.moto import Moto
 from services.waiting import wait_until
@@ -34,6 +33,7 @@ from tests.support.servers.nats_server import Streams
 from tests.support.servers.rabbitmq_broker import rabbit_broker
 from tests.support.servers.redis_server import own_redis
 from tests.support.servers.sqs_server import Queues, own_server
+from tests.support.store.harness import event
 
 pytestmark = [pytest.mark.long, pytest.mark.services, pytest.mark.timeout(400)]
 

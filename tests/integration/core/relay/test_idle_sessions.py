@@ -11,12 +11,12 @@ from sqlalchemy import create_engine
 from pillarbox.core.outbox.sql import insert
 from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.events.partitions import hash_of, partition_of
-from pillarbox_lab.conformance.store_harness import event
 from services.waiting import wait_until
 from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.deadlines import FOREVER
 from tests.support.relay.process_harness import KEYS, RelayHarness
 from tests.support.relay.running import find_delivery_problems, running_relay
+from tests.support.store.harness import event
 
 pytestmark = pytest.mark.matrix("each_case_and_database")
 

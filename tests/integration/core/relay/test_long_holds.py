@@ -17,11 +17,11 @@ from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.events.partitions import hash_of, partition_of
-from pillarbox_lab.conformance.store_harness import event
 from services.waiting import wait_until
 from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.relay.process_harness import RelayHarness
 from tests.support.relay.running import find_delivery_problems, running_relay, settings
+from tests.support.store.harness import event
 
 pytestmark = pytest.mark.matrix("each_case")
 

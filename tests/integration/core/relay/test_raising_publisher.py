@@ -11,14 +11,14 @@ from pillarbox.brokers.publishing import InFlightBatch, Outcome
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.events.message import Message, to_headers
 from pillarbox.support.config.retry import RetryPolicy
-from pillarbox_lab.conformance.store_harness import event
-from pillarbox_lab.memory_store.outbox import MemoryOutbox
-from pillarbox_lab.memory_store.store import MemoryStore
 from services.waiting import wait_until
 from tests.support.deadlines import FOREVER
+from tests.support.memory_store.outbox import MemoryOutbox
+from tests.support.memory_store.store import MemoryStore
 from tests.support.plugins.services_fixtures import MakeTopic
 from tests.support.relay.order import in_topic
 from tests.support.relay.running import running, settings
+from tests.support.store.harness import event
 
 
 class RaisingKafka(KafkaPublisher):

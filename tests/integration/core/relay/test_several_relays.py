@@ -10,11 +10,11 @@ from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.errors import DuplicateRelayIdError
 from pillarbox.events.partitions import PARTITIONS
-from pillarbox_lab.conformance.store_harness import ManualRelay
 from services.waiting import wait_until
 from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.relay.process_harness import RelayHarness
 from tests.support.relay.running import running_relay, settings
+from tests.support.store.harness import ManualRelay
 
 pytestmark = pytest.mark.matrix("each_case")
 

@@ -8,9 +8,9 @@ from sqlalchemy import Connection
 
 from pillarbox.core.relay.sql.registration import Registration
 from pillarbox.errors import DatabaseUnavailableError
-from pillarbox_lab.conformance.store_harness import LONGER_THAN_A_LEASE, PARTITIONS, event
 from tests.support.outbox.fixtures import outbox, shared_outbox
 from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.store.harness import LONGER_THAN_A_LEASE, PARTITIONS, event
 
 __all__ = ["outbox", "shared_outbox"]
 

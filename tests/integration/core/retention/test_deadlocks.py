@@ -19,12 +19,12 @@ from pillarbox.core.retention.pruner import Pruner
 from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.events.destination import Topic
 from pillarbox.support.config.models import RetentionConfig
-from pillarbox_lab.conformance.store_harness import event
 from services.waiting import wait_until
 from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.outbox.event_specs import event_ids, receipt_ids
 from tests.support.outbox.sql_outbox import SqlOutbox
 from tests.support.relay_intervals import settings_with_intervals
+from tests.support.store.harness import event
 
 RELAYS = PRUNERS = 10
 WRITERS = 6

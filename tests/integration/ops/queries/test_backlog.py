@@ -2,8 +2,8 @@
 
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.queries.facts import read_backlog
-from pillarbox_lab.conformance.store_harness import event, park
 from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.store.harness import event, park
 
 
 def test_an_empty_outbox_has_no_oldest_event(outbox: SqlOutbox) -> None:

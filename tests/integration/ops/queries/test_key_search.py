@@ -15,8 +15,8 @@ from pillarbox.db.queries.events import EventFilter
 from pillarbox.ops.queries.systems import OutboxAccess, Systems
 from pillarbox.ops.search.find import SearchResult, find
 from pillarbox.ops.search.trace import trace
-from pillarbox_lab.conformance.store_harness import event
 from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.store.harness import event
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

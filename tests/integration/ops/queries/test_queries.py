@@ -24,8 +24,8 @@ from pillarbox.ops.repair.plan import make_plan
 from pillarbox.ops.search.find import find
 from pillarbox.ops.search.reconcile import Scope, reconcile
 from pillarbox.ops.search.trace import trace
-from pillarbox_lab.conformance.store_harness import event, hold_on, park
 from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.store.harness import event, hold_on, park
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

@@ -14,10 +14,10 @@ from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.queries.failures import ConsumerOwner, Failures, RelayOwner
 from pillarbox.ops.repair.plan import make_plan
-from pillarbox_lab.conformance.store_harness import event, park
 from tests.support.cli.fixtures import inline as inline
 from tests.support.cli.processes import Inline
 from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.store.harness import event, park
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

@@ -14,10 +14,10 @@ from pillarbox.db.queries.deliveries import DeliveryState, read_deliveries
 from pillarbox.db.queries.event_rows import ERASED_CONTENT_TYPE
 from pillarbox.db.queries.events import get_by_row_ids
 from pillarbox.events.destination import Destination
-from pillarbox_lab.conformance.store_harness import event, hold_on, keys_in_partition, park
 from tests.support.outbox.races import before_statement, count_locked
 from tests.support.outbox.sql_outbox import SqlOutbox
 from tests.support.relay.dead_letters import repair
+from tests.support.store.harness import event, hold_on, keys_in_partition, park
 
 pytestmark = pytest.mark.parametrize("shared_outbox", ["postgres", "mysql"], indirect=True)
 

@@ -22,13 +22,13 @@ from pillarbox.ops.queries.failures import ConsumerOwner, Failures, RelayOwner
 from pillarbox.ops.repair.actions import Action
 from pillarbox.ops.repair.outcomes import Skipped
 from pillarbox.ops.repair.plan import Plan, make_plan
-from pillarbox_lab.conformance.store_harness import event, hold_on, keys_in_partition, ordering_key_of, park
 from services.waiting import wait_until
 from tests.support.cli.fixtures import inline as inline
 from tests.support.cli.processes import Inline
 from tests.support.outbox.races import before_statement
 from tests.support.outbox.sql_outbox import SqlOutbox
 from tests.support.relay.dead_letters import repair
+from tests.support.store.harness import event, hold_on, keys_in_partition, ordering_key_of, park
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

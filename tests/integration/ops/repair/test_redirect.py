@@ -13,7 +13,13 @@ from pillarbox.errors import UnsupportedWithDebeziumError
 from pillarbox.events.destination import Destination
 from pillarbox.ops.dashboard import audit
 from pillarbox.ops.status.monitor import Monitor
-from pillarbox_lab.conformance.store_harness import (
+from services.waiting import wait_until
+from tests.support.brokers.memory_publisher import MemoryPublisher
+from tests.support.ops.repairs import TOMORROW, add, arrived, reject_misspelled, relay, statuses
+from tests.support.outbox.races import before_statement
+from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.relay.dead_letters import repair
+from tests.support.store.harness import (
     LONGER_THAN_A_LEASE,
     MAX_BYTES,
     event,
@@ -21,12 +27,6 @@ from pillarbox_lab.conformance.store_harness import (
     keys_in_partition,
     park,
 )
-from services.waiting import wait_until
-from tests.support.brokers.memory_publisher import MemoryPublisher
-from tests.support.ops.repairs import TOMORROW, add, arrived, reject_misspelled, relay, statuses
-from tests.support.outbox.races import before_statement
-from tests.support.outbox.sql_outbox import SqlOutbox
-from tests.support.relay.dead_letters import repair
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

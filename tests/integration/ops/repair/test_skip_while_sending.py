@@ -4,9 +4,9 @@ import pytest
 
 from pillarbox.core.relay.store import SettleResult
 from pillarbox.events.destination import Destination
-from pillarbox_lab.conformance.store_harness import event, hold_on, ordering_key_of, park
 from tests.support.outbox.sql_outbox import SqlOutbox
 from tests.support.relay.dead_letters import repair
+from tests.support.store.harness import event, hold_on, ordering_key_of, park
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

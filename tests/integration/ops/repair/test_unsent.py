@@ -9,9 +9,9 @@ from pillarbox.core.relay.repair import unsent
 from pillarbox.core.relay.store import EVERY_KEY, Delivery
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.events.destination import Destination
-from pillarbox_lab.conformance.store_harness import LONGER_THAN_A_LEASE, event, hold_on, keys_in_partition, park
 from tests.support.outbox.races import before_statement
 from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.store.harness import LONGER_THAN_A_LEASE, event, hold_on, keys_in_partition, park
 
 pytestmark = pytest.mark.parametrize("shared_outbox", ["postgres", "mysql"], indirect=True)
 

@@ -25,9 +25,9 @@ from pillarbox.ops.queries.snapshot import Finding
 from pillarbox.ops.status import locks
 from pillarbox.ops.status.monitor import MONITOR_TIMEOUTS, Monitor, acknowledge
 from pillarbox.support.config.retry import RetryPolicy
-from pillarbox_lab.conformance.store_harness import event, park
 from services.waiting import wait_until
 from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.store.harness import event, park
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

@@ -11,11 +11,11 @@ from pillarbox.core.relay import RelaySettings
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import Timeouts, create_own_engine
-from pillarbox_lab.conformance.store_harness import ManualRelay, event, hold_on, park
 from services.access import DATABASES
 from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.deadlines import FOREVER
 from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.store.harness import ManualRelay, event, hold_on, park
 
 pytestmark = [
     pytest.mark.services,

@@ -12,12 +12,12 @@ from pillarbox.core.relay.sql.wakeup import CommitWatcher
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.support.config.retry import RetryPolicy
-from pillarbox_lab.memory_store.outbox import MemoryOutbox
-from pillarbox_lab.memory_store.store import MemoryStore
 from services.waiting import wait_until
 from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.deadlines import FOREVER
 from tests.support.fake_clock import FakeClock
+from tests.support.memory_store.outbox import MemoryOutbox
+from tests.support.memory_store.store import MemoryStore
 from tests.support.relay.in_memory import message, running
 
 BATCH_SECONDS = 0.05

@@ -9,9 +9,9 @@ import pytest
 from pillarbox.core.relay.leases import DuplicateIdDetector
 from pillarbox.core.relay.store import Members, PartitionState
 from pillarbox.errors import DuplicateRelayIdError
-from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from services.waiting import wait_until
 from tests.support.brokers.memory_publisher import MemoryPublisher
+from tests.support.memory_store.outbox import MemoryOutbox
 from tests.support.relay.in_memory import make_relay
 
 LEASE = 60.0

@@ -13,10 +13,10 @@ from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.errors import BrokerUnavailableError, DatabaseUnavailableError, DeadlineExceededError
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import PARTITIONS
-from pillarbox_lab.memory_store.outbox import MemoryOutbox
-from pillarbox_lab.memory_store.store import MemoryStore
 from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.deadlines import FOREVER
+from tests.support.memory_store.outbox import MemoryOutbox
+from tests.support.memory_store.store import MemoryStore
 from tests.support.relay.in_memory import make_relay, message, messages
 from tests.support.relay.outbox_forms import TASK_QUEUE, OutboxForm
 

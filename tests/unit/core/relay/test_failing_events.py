@@ -20,10 +20,10 @@ from pillarbox.core.relay.run_state import RunState
 from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.events.message import Message
 from pillarbox.support.config.retry import RetryPolicy
-from pillarbox_lab.memory_store.outbox import MemoryOutbox
-from pillarbox_lab.memory_store.store import MemoryStore
 from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.fake_clock import FakeClock
+from tests.support.memory_store.outbox import MemoryOutbox
+from tests.support.memory_store.store import MemoryStore
 from tests.support.relay.failures import message
 
 ERROR = Unavailable("error", scope="destination")

@@ -4,11 +4,11 @@ import pytest
 
 from pillarbox.core.relay.run_state import HealthInputs, LivenessTracker, evaluate_health
 from pillarbox.core.relay.runner import RelayRunner
-from pillarbox_lab.memory_store.outbox import MemoryOutbox
-from pillarbox_lab.memory_store.store import MemoryStore
 from services.waiting import wait_until
 from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.fake_clock import FakeClock
+from tests.support.memory_store.outbox import MemoryOutbox
+from tests.support.memory_store.store import MemoryStore
 
 HEALTHY = HealthInputs(True, 0.1, True, True, owned=4, fair_share=4)
 

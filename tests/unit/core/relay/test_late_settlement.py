@@ -14,9 +14,9 @@ from pillarbox.core.relay.store import Store
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.message import Message
-from pillarbox_lab.conformance.store_harness import ManualRelay, hold_on, ordering_key_of, park
-from pillarbox_lab.memory_store.outbox import MemoryOutbox
-from pillarbox_lab.memory_store.store import MemoryStore
+from tests.support.memory_store.outbox import MemoryOutbox
+from tests.support.memory_store.store import MemoryStore
+from tests.support.store.harness import ManualRelay, hold_on, ordering_key_of, park
 
 HEAD = Message("e-1", "t", 1, None, None, "k", datetime(2026, 1, 1, tzinfo=UTC), None, "x/y", b"x", "orders", None)
 

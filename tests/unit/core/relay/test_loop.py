@@ -15,13 +15,13 @@ from pillarbox.core.relay.sql.broker_registry import BrokerRegistry
 from pillarbox.core.relay.sql.wakeup import CommitWatcher
 from pillarbox.errors import BrokerMismatchError, BrokerUnavailableError, DatabaseUnavailableError
 from pillarbox.events.message import Message
-from pillarbox_lab.memory_store.outbox import MemoryOutbox
-from pillarbox_lab.memory_store.store import MemoryStore
 from services.waiting import wait_until
 from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.deadlines import FOREVER
 from tests.support.fake_clock import FakeClock
 from tests.support.instances import record_instances
+from tests.support.memory_store.outbox import MemoryOutbox
+from tests.support.memory_store.store import MemoryStore
 from tests.support.relay.failures import key_in_partition
 from tests.support.relay.in_memory import make_relay, message, running, settings
 from tests.support.relay.outbox_forms import TASK_QUEUE, OutboxForm

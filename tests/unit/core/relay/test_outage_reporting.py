@@ -11,10 +11,10 @@ from pillarbox.core.relay.partitions import Holds
 from pillarbox.core.relay.task_failures import TaskFailures
 from pillarbox.errors import AccessDeniedError, BrokerError, BrokerUnavailableError
 from pillarbox.events.message import Message
-from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from services.waiting import wait_until
 from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.deadlines import FOREVER
+from tests.support.memory_store.outbox import MemoryOutbox
 from tests.support.relay.in_memory import make_relay, message, messages, running
 from tests.support.relay.outbox_forms import TASK_QUEUE, OutboxForm
 from tests.support.relay.outbox_forms import form as form

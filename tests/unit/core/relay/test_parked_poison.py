@@ -17,9 +17,9 @@ from pillarbox.core.relay.runner import RelayRunner
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.message import Message
 from pillarbox.support.config.retry import RetryPolicy
-from pillarbox_lab.memory_store.outbox import MemoryOutbox
-from pillarbox_lab.memory_store.store import MemoryStore
 from tests.support.brokers.memory_publisher import MemoryPublisher
+from tests.support.memory_store.outbox import MemoryOutbox
+from tests.support.memory_store.store import MemoryStore
 from tests.support.relay.crash_recovery import SETTINGS, events_of_key, states
 
 SLOW_RETRY_SETTINGS = SETTINGS.model_copy(

@@ -9,9 +9,9 @@ import pytest
 
 from pillarbox.brokers.publishing import Rejected
 from pillarbox.support.text.logs import LOG_REPEAT_INTERVAL, MAX_LOG_SUBJECTS, LogRateLimiter
-from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from services.waiting import wait_until
 from tests.support.brokers.memory_publisher import MemoryPublisher
+from tests.support.memory_store.outbox import MemoryOutbox
 from tests.support.relay.in_memory import make_relay, message, running
 
 

@@ -10,9 +10,9 @@ import pytest
 from pillarbox.core.consumer.handlers.handler_timeout import ThreadInterrupter
 from pillarbox.core.relay.run_state import RunState
 from pillarbox.core.relay.runner import RelayRunner
-from pillarbox_lab.memory_store.store import MemoryOutbox, MemoryStore
 from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.instances import record_instances
+from tests.support.memory_store.store import MemoryOutbox, MemoryStore
 
 
 @pytest.mark.parametrize("line", range(0, 40, 4))

@@ -14,7 +14,7 @@ from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.queries.failures import RelayOwner
 from pillarbox.ops.repair.actions import BATCH_SIZE, apply, take_snapshot
-from pillarbox_lab.conformance.store_harness import ManualRelay, park
+from tests.support.store.harness import ManualRelay, park
 
 
 class ManualClock:

@@ -9,8 +9,8 @@ from pillarbox.db import clock
 from pillarbox.db.queries import incidents
 from pillarbox.ops.queries.facts import read_relays
 from pillarbox.ops.status.monitor import Monitor, acknowledge
-from pillarbox_lab.conformance.store_harness import event, hold_on, park
 from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.store.harness import event, hold_on, park
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

@@ -11,7 +11,9 @@ from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import PublisherMismatchError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox_lab.conformance.store_harness import (
+from tests.support.outbox.races import before_statement, count_locked
+from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.store.harness import (
     LONGER_THAN_A_LEASE,
     PARTITIONS,
     StoredReceipt,
@@ -19,8 +21,6 @@ from pillarbox_lab.conformance.store_harness import (
     keys_in_partition,
     park,
 )
-from tests.support.outbox.races import before_statement, count_locked
-from tests.support.outbox.sql_outbox import SqlOutbox
 
 pytestmark = [
     pytest.mark.services,

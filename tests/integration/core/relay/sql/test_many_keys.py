@@ -17,8 +17,8 @@ from pillarbox.core.outbox.sql import insert
 from pillarbox.core.relay.sql import mysql
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.store import SettleResult
-from pillarbox_lab.conformance.store_harness import ManualRelay, event, hold_on, ordering_key_of, park
 from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.store.harness import ManualRelay, event, hold_on, ordering_key_of, park
 
 KEYS = 500
 

@@ -7,9 +7,9 @@ from concurrent.futures import ProcessPoolExecutor
 
 import pytest
 
-from pillarbox_lab.conformance.store_harness import event
 from tests.support.outbox.sql_outbox import SqlOutbox
 from tests.support.programs.draining import drain, ready
+from tests.support.store.harness import event
 
 pytestmark = pytest.mark.matrix("each_case_and_database")
 

@@ -9,10 +9,10 @@ from pillarbox.core.relay.sql import leases
 from pillarbox.core.relay.sql.statements import LeaseTerms
 from pillarbox.core.relay.sql.store import statements_for
 from pillarbox.core.relay.store import Span
-from pillarbox_lab.conformance.store_harness import MAX_BYTES, PARTITIONS, event, hold_on, keys_in_partition, park
 from tests.support.outbox.races import before_statement, count_locked
 from tests.support.outbox.sql_outbox import SqlOutbox
 from tests.support.relay.dead_letters import repair
+from tests.support.store.harness import MAX_BYTES, PARTITIONS, event, hold_on, keys_in_partition, park
 
 pytestmark = [
     pytest.mark.services,

@@ -10,9 +10,9 @@ from sqlalchemy import event as sqlalchemy_event
 from pillarbox.core.relay.store import Span
 from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import hash_of, partition_of
-from pillarbox_lab.conformance.store_harness import PARTITIONS, event
 from tests.support.outbox.races import replacing_sql
 from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.store.harness import PARTITIONS, event
 
 ALL_PARTITIONS = [Span(number, 0) for number in range(PARTITIONS)]
 

@@ -14,9 +14,9 @@ from pillarbox.core.relay.store import SettleResult
 from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import DatabaseBusyError, DatabaseUnavailableError
-from pillarbox_lab.conformance.store_harness import event, park
 from services.access import DATABASES
 from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.store.harness import event, park
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 

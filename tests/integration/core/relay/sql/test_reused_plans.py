@@ -13,9 +13,9 @@ from sqlalchemy import event as sqlalchemy_event
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.store import Span
 from pillarbox.db.connections.engines import create_own_engine
-from pillarbox_lab.conformance.store_harness import ManualRelay
-from pillarbox_lab.conformance.store_harness import event as message
 from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.store.harness import ManualRelay
+from tests.support.store.harness import event as message
 
 BATCH = 200
 

@@ -22,8 +22,8 @@ from pillarbox.db.queries.deliveries import read_deliveries
 from pillarbox.db.queries.events import get_by_row_ids
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.destination import Destination
-from pillarbox_lab.conformance.store_harness import PARTITIONS, ManualRelay, event, keys_in_partition, park
 from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.store.harness import PARTITIONS, ManualRelay, event, keys_in_partition, park
 
 on_sqlite = pytest.mark.parametrize("shared_outbox", ["sqlite"], indirect=True)
 on_each_dialect = pytest.mark.parametrize("shared_outbox", ["sqlite", "postgres", "mysql"], indirect=True)

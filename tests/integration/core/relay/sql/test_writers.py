@@ -12,11 +12,11 @@ from pillarbox.core.outbox.sql import insert
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.errors import DatabaseError
-from pillarbox_lab.conformance.store_harness import event
 from services.access import DATABASES, unique
 from services.waiting import wait_until
 from tests.support.outbox.races import replacing_sql
 from tests.support.outbox.sql_outbox import SqlOutbox
+from tests.support.store.harness import event
 
 pytestmark = [pytest.mark.services, pytest.mark.parametrize("shared_outbox", DATABASES, indirect=True)]
 

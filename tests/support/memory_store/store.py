@@ -27,8 +27,8 @@ from pillarbox.core.relay.store import (
     SettleResult,
     Span,
 )
-from pillarbox_lab.memory_store.outbox import NEVER, MemoryOutbox, PartitionRow, ReadyRow
-from pillarbox_lab.memory_store.settlement import MemorySettlement
+from tests.support.memory_store.outbox import NEVER, MemoryOutbox, PartitionRow, ReadyRow
+from tests.support.memory_store.settlement import MemorySettlement
 
 FaultHook = Callable[[str, Literal["before", "after"]], None]
 """Called with a method's name before and after its transaction. Exceptions propagate to the method's caller."""

@@ -22,7 +22,7 @@ from pillarbox.core.relay.store import (
     SettleResult,
 )
 from pillarbox.db.schema import MAX_ATTEMPTS, sanitize_error
-from pillarbox_lab.memory_store.outbox import HoldRow, MemoryReceipt, ParkedDelivery, ReadyRow, Tables
+from tests.support.memory_store.outbox import HoldRow, MemoryReceipt, ParkedDelivery, ReadyRow, Tables
 
 
 @dataclass(slots=True)

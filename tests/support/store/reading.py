@@ -11,7 +11,7 @@ import pytest
 from pillarbox.core.relay.store import EVERY_KEY, PendingWork, Span
 from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import hash_of, partition_of
-from pillarbox_lab.conformance.store_harness import (
+from tests.support.store.harness import (
     LONGER_THAN_A_LEASE,
     MAX_BYTES,
     PARTITIONS,

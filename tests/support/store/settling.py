@@ -15,7 +15,7 @@ import pytest
 from pillarbox.core.relay.store import Progress, Sent, Settlement, SettleResult
 from pillarbox.errors import PillarboxError
 from pillarbox.events.destination import Destination
-from pillarbox_lab.conformance.store_harness import (
+from tests.support.store.harness import (
     LONGER_THAN_A_LEASE,
     MAX_BYTES,
     PARTITIONS,

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from pillarbox.core.relay.store import EVERY_KEY, SettleResult
 from pillarbox.events.destination import Destination
-from pillarbox_lab.conformance.store_harness import (
+from tests.support.store.harness import (
     MAX_BYTES,
     PARTITIONS,
     ManualRelay,

@@ -15,11 +15,11 @@ from __future__ import annotations
 
 import pytest
 
-from pillarbox_lab.conformance.store_harness import StoreHarness, StoreUnderTest
-from pillarbox_lab.conformance.store_holds import HoldConformance
-from pillarbox_lab.conformance.store_leases import LeaseConformance
-from pillarbox_lab.conformance.store_reading import ReadingConformance
-from pillarbox_lab.conformance.store_settling import SettlingConformance
+from tests.support.store.harness import StoreHarness, StoreUnderTest
+from tests.support.store.holds import HoldConformance
+from tests.support.store.leases import LeaseConformance
+from tests.support.store.reading import ReadingConformance
+from tests.support.store.settling import SettlingConformance
 
 
 class StoreConformance(LeaseConformance, ReadingConformance, SettlingConformance, HoldConformance):

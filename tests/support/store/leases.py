@@ -10,7 +10,7 @@ from __future__ import annotations
 import threading
 
 from pillarbox.core.relay.store import Lease, Progress, Settlement
-from pillarbox_lab.conformance.store_harness import (
+from tests.support.store.harness import (
     LONGER_THAN_A_LEASE,
     PARTITIONS,
     ManualRelay,

@@ -1,0 +1,1 @@
+"""The conformance suite for a relay's `Store`, and the harness that other tests of a store share."""
