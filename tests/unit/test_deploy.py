@@ -11,7 +11,8 @@ import yaml
 from pillarbox import RelaySettings
 from pillarbox.cli.app import make_app
 from pillarbox.cli.exit_codes import ExitCode
-from pillarbox.ops.telemetry.server import ListenAddress, monitoring_routes
+from pillarbox.ops.telemetry.server import monitoring_routes
+from pillarbox.support.listen_address import ListenAddress
 from tests.support.paths import ROOT
 
 FOLDER = ROOT / "deploy"

@@ -23,9 +23,9 @@ from pillarbox.events.event import Event
 from pillarbox.ops.dashboard import DashboardOptions, User
 from pillarbox.ops.dashboard.standalone import serving
 from pillarbox.ops.status.monitor import acknowledge
-from pillarbox.ops.telemetry.server import ListenAddress
 from pillarbox.support.config import Config
 from pillarbox.support.config.retry import RetryPolicy
+from pillarbox.support.listen_address import ListenAddress
 from pillarbox.support.text.logs import get_logger
 from pillarbox_lab.demo.comparison import Environment, demo_environment
 from pillarbox_lab.demo.options import DemoOptions

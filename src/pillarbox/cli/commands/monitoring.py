@@ -48,7 +48,7 @@ def dashboard(
     from pillarbox.cli.signals import run_until_signaled
     from pillarbox.ops.dashboard import DashboardOptions, User
     from pillarbox.ops.dashboard.standalone import serving
-    from pillarbox.ops.telemetry.server import ListenAddress
+    from pillarbox.support.listen_address import ListenAddress
 
     def print_login_url(url: str) -> None:
         if context.json:
@@ -91,7 +91,8 @@ def metrics(
     from pillarbox.cli.signals import run_until_signaled
     from pillarbox.ops.status.wiring import collect_backlog
     from pillarbox.ops.telemetry.backlog import BacklogCache
-    from pillarbox.ops.telemetry.server import ListenAddress, monitoring_routes, serve
+    from pillarbox.ops.telemetry.server import monitoring_routes, serve
+    from pillarbox.support.listen_address import ListenAddress
 
     outboxes = context.settings_by_outbox()
     queries = {name: partial(collect_backlog, settings, inbox or ()) for name, settings in outboxes.items()}

@@ -34,8 +34,9 @@ def relay(
 
     from pillarbox.cli.relay_group import RelayGroup, plan_relays
     from pillarbox.cli.signals import run_until_signaled
-    from pillarbox.ops.telemetry.server import ListenAddress, monitoring_routes, serve
+    from pillarbox.ops.telemetry.server import monitoring_routes, serve
     from pillarbox.support.config.loading import imports_user_code
+    from pillarbox.support.listen_address import ListenAddress
     from pillarbox.support.process.memory_limit import tuned_memory_management
 
     address = ListenAddress.parse(config.http) if config.http else None

@@ -21,8 +21,8 @@ from pillarbox.ops.dashboard.http import Response, redirect
 from pillarbox.ops.dashboard.options import DashboardOptions, User
 from pillarbox.ops.dashboard.outbox_list import OutboxList, build_site
 from pillarbox.ops.dashboard.site import Site
-from pillarbox.ops.telemetry.server import ListenAddress
 from pillarbox.support.config import Config
+from pillarbox.support.listen_address import ListenAddress
 from pillarbox.support.process.background_work import create_thread
 from pillarbox.support.text.i18n import gettext
 

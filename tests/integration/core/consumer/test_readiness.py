@@ -16,7 +16,7 @@ from pillarbox.cli.relay_group import RelayGroup
 from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.core.consumer.coordination import monitoring
 from pillarbox.ops.telemetry import consumer as endpoints
-from pillarbox.ops.telemetry.server import ListenAddress
+from pillarbox.support.listen_address import ListenAddress
 from pillarbox_lab.proxy import FaultProxy
 from services.access import unique
 from tests.support.cli.shop import Shop

@@ -12,8 +12,8 @@ from pillarbox.ops.dashboard.actions import ACTIONS
 from pillarbox.ops.dashboard.http import FORM_TOKEN_SECONDS, HttpError, Ticket, TicketSigner
 from pillarbox.ops.dashboard.redaction import mask_json
 from pillarbox.ops.dashboard.standalone import serving
-from pillarbox.ops.telemetry.server import ListenAddress
 from pillarbox.support.config import Config
+from pillarbox.support.listen_address import ListenAddress
 from tests.support.cli.processes import Inline
 from tests.support.ops.dashboard import HOSTILE, SCREENS, SECRET, DashboardHarness
 

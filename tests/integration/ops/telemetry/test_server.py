@@ -17,7 +17,8 @@ from pillarbox.ops.status.diagnose.events import check_held_keys
 from pillarbox.ops.telemetry import server
 from pillarbox.ops.telemetry.backlog import BacklogReading
 from pillarbox.ops.telemetry.metrics import RelaySnapshot
-from pillarbox.ops.telemetry.server import ListenAddress, monitoring_routes, serve
+from pillarbox.ops.telemetry.server import monitoring_routes, serve
+from pillarbox.support.listen_address import ListenAddress
 from pillarbox.support.process.health import Health
 from services.waiting import wait_until
 from tests.support.deadlines import FOREVER
