@@ -5,11 +5,12 @@ import signal
 import socket
 
 from pillarbox.core.consumer.reporting.stats import ConsumerStats
-from pillarbox.ops.telemetry.metrics import CONSUMER_COUNTERS, metric_names
+from pillarbox.ops.telemetry.metrics import CONSUMER_COUNTERS
 from tests.support.cli.consumer_module import write_consumer_module
 from tests.support.cli.endpoints import HTTP_ON_ANY_PORT, get, metric
 from tests.support.cli.processes import Cli, Inline
 from tests.support.cli.shop import Shop
+from tests.support.ops.metrics import metric_names
 
 
 def test_consumer_reports_why_it_is_not_ready_then_becomes_ready_and_counts_events(

@@ -10,11 +10,11 @@ from msgspec.structs import replace
 
 from pillarbox.ops.doctor.checks.operations import BACKLOG_ALERT, DEAD_LETTER_ALERT
 from pillarbox.ops.doctor.runner import CHECKS
-from pillarbox.ops.telemetry.metrics import metric_names
 from pillarbox_lab.results import save_run
 from tests.support.cli.processes import Inline
 from tests.support.cli.shop import Shop
 from tests.support.lab.samples import ghost_cell, sample_run, unexpected_loss_cell
+from tests.support.ops.metrics import metric_names
 from tests.support.paths import ROOT
 
 

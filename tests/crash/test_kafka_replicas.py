@@ -11,12 +11,12 @@ import pytest
 from confluent_kafka.admin import AdminClient
 
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
-from pillarbox.brokers.kafka.topics import observe_topics
 from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable, Unknown
 from pillarbox.events.destination import Topic
 from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.publisher_harness import message
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
+from pillarbox_lab.sandboxes.kafka import observe_topics
 from services.faults import ended, killed
 from tests.support.brokers.outages import in_topic, inject_fault, leader, wait_until_in_sync
 from tests.support.brokers.publisher_pump import OrderedPump, copies

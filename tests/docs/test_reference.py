@@ -17,11 +17,11 @@ from pillarbox.db.queries.states import STATE_NAMES
 from pillarbox.db.schema import archive_metadata, inbox_metadata, outbox_metadata
 from pillarbox.ops.doctor.runner import CHECKS
 from pillarbox.ops.status.diagnose import runbooks
-from pillarbox.ops.telemetry.metrics import metric_names
 from pillarbox.support.config import FLAGS, environment_variable, setting_keys
 from tests.support.docs.commands import COMMANDS
 from tests.support.docs.error_classes import CLASSES
 from tests.support.docs.links import find_anchors
+from tests.support.ops.metrics import metric_names
 from tests.support.paths import ROOT
 
 # This raises `MissingDescriptionError` if an item has no description in the code.

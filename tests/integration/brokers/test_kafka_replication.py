@@ -10,10 +10,11 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
 
 from pillarbox import Event, Outbox, install
-from pillarbox.brokers.kafka.topics import TopicReplication, observe_topics
+from pillarbox.brokers.kafka.topics import TopicReplication
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Topic
 from pillarbox.wiring.relays import relay_for
+from pillarbox_lab.sandboxes.kafka import observe_topics
 from services.access import bootstrap_of, create_topic, unique
 from tests.support.servers.kafka_broker import KafkaBroker
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -22,11 +22,11 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # documented,
     ResourceType,
 )
 
-from pillarbox.brokers.kafka.client import FetchSettings, create_consumer
+from pillarbox.brokers.kafka.client import FetchSettings, KafkaClients, create_consumer
 from pillarbox.brokers.kafka.new_groups import fetch_committed
 from pillarbox.brokers.kafka.reader import text_headers
-from pillarbox.brokers.kafka.topics import MIN_IN_SYNC, observe_topics
-from pillarbox.brokers.kafka.url import KafkaUrl
+from pillarbox.brokers.kafka.topics import MIN_IN_SYNC, TopicReplication, build_replication, fetch_config
+from pillarbox.brokers.kafka.url import KafkaUrl, parse_kafka_url
 from pillarbox.errors import BrokerError, BrokerUnavailableError
 from pillarbox.events.destination import Destination, Topic
 from pillarbox_lab.errors import LabError
@@ -284,3 +284,17 @@ def _to_record(message: Message) -> Record:
     headers = text_headers(message)
     timestamp_type, timestamp = message.timestamp()
     return Record(EventId(headers.get("id", position)), position, headers, timestamp / 1000 if timestamp_type else None)
+
+
+def observe_topics(url: str, topics: Iterable[str], *, timeout: float = 10.0) -> tuple[TopicReplication, ...]:
+    """Return the replication of each topic that exists."""
+    with closing(KafkaClients(parse_kafka_url(url, timeout=timeout))) as client:
+        client.connect(timeout)
+        try:
+            existing = client.admin().list_topics(timeout=timeout).topics
+            names = [name for name in topics if name in existing and existing[name].error is None]
+            return tuple(
+                build_replication(name, existing[name], fetch_config(client.admin(), name, timeout)) for name in names
+            )
+        except (KafkaException, TimeoutError) as error:
+            raise BrokerUnavailableError(f"Kafka does not answer: {error}.") from error

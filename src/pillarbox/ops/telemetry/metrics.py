@@ -115,9 +115,9 @@ CONSUMER_GAUGES: Final[Mapping[str, str]] = {
 }
 """Exported as `pillarbox_consumer_<name>`."""
 
-_HANDLER_SECONDS: Final = "pillarbox_consumer_handler_seconds"
-_REFRESH_ERRORS: Final = "pillarbox_outbox_refresh_errors_total"
-_BUILD_INFO: Final = "pillarbox_build_info"
+HANDLER_SECONDS: Final = "pillarbox_consumer_handler_seconds"
+REFRESH_ERRORS: Final = "pillarbox_outbox_refresh_errors_total"
+BUILD_INFO: Final = "pillarbox_build_info"
 
 _HANDLER_BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
 _DELIVERY_STATES: Final = ("READY", "RETRY", "HELD", "SCHEDULED", "DEAD", "DISCARDED", "CANCELED")
@@ -140,19 +140,6 @@ Renderer = Callable[[str], tuple[bytes, str]]
 """Takes an HTTP `Accept` header, and returns the metrics and their content type."""
 
 _Samples = Iterable[tuple[Sequence[str], float]]  # (label values, metric value)
-
-
-def metric_names() -> list[str]:
-    """Return the full name of every metric."""
-    return [
-        *(f"pillarbox_relay_{name}_total" for name, _ in RELAY_COUNTERS.values()),
-        *(f"pillarbox_relay_{name}" for name in RELAY_GAUGES),
-        *(f"pillarbox_outbox_{name}" for name in OUTBOX_GAUGES),
-        *(f"pillarbox_subscription_{name}" for name in SUBSCRIPTION_GAUGES),
-        *(f"pillarbox_consumer_{name}_total" for name in CONSUMER_COUNTERS),
-        *(f"pillarbox_consumer_{name}" for name in CONSUMER_GAUGES),
-        *(_HANDLER_SECONDS, _REFRESH_ERRORS, _BUILD_INFO),
-    ]
 
 
 def make_renderer(collector: Collector) -> Renderer:
@@ -233,7 +220,7 @@ class ConsumerCollector:
         self._counters = counters
 
         help_text = "Duration of a transaction, including the inbox records, the handlers and the commit"
-        self._durations = Histogram(_HANDLER_SECONDS, help_text, ["consumer"], buckets=_HANDLER_BUCKETS, registry=None)
+        self._durations = Histogram(HANDLER_SECONDS, help_text, ["consumer"], buckets=_HANDLER_BUCKETS, registry=None)
         self.observe_duration = self._durations.labels(name).observe
 
     def collect(self) -> Iterator[Metric]:
@@ -259,7 +246,7 @@ class MergedCollector:
         for collector in self._collectors:
             for metric in collector.collect():
                 first = merged.setdefault(metric.name, metric)
-                if first is not metric and metric.name != _BUILD_INFO:  # Every collector reports the same build.
+                if first is not metric and metric.name != BUILD_INFO:  # Every collector reports the same build.
                     first.samples += metric.samples
         return merged.values()
 
@@ -294,7 +281,7 @@ def outbox_metrics(readings: Mapping[str, BacklogReading]) -> Iterator[Metric]:
         yield _metric(f"pillarbox_outbox_{name}", help_text, labels, samples)
 
     errors = [([outbox], reading.errors) for outbox, reading in readings.items()]
-    yield _metric(_REFRESH_ERRORS, "Failed queries for the outbox metrics", ["outbox"], errors)
+    yield _metric(REFRESH_ERRORS, "Failed queries for the outbox metrics", ["outbox"], errors)
 
 
 def subscription_metrics(readings: Mapping[str, BacklogReading]) -> Iterator[Metric]:
@@ -368,7 +355,7 @@ def _outbox_values(reading: BacklogReading) -> Mapping[str, Mapping[str, float]]
 
 
 def _build_info() -> Metric:
-    return _metric(_BUILD_INFO, "Always 1, with the version as a label", ["version"], [([version("pillarbox")], 1)])
+    return _metric(BUILD_INFO, "Always 1, with the version as a label", ["version"], [([version("pillarbox")], 1)])
 
 
 def _metric(name: str, help_text: str, labels: Sequence[str], samples: _Samples) -> Metric:

@@ -10,7 +10,7 @@ import typer
 from pillarbox.cli.app import make_app
 from pillarbox.ops.status.causes import CAUSES
 from pillarbox.ops.status.diagnose import runbook, runbooks
-from pillarbox.ops.telemetry.metrics import metric_names
+from tests.support.ops.metrics import metric_names
 from tests.support.ops.prometheus import DEPLOY, assert_alerts_fire, assert_keda_sees, promtool
 
 

@@ -18,10 +18,10 @@ from pillarbox.ops.telemetry.metrics import (
     RelayCollector,
     RelaySnapshot,
     make_renderer,
-    metric_names,
 )
 from pillarbox.support.process.health import Health
 from tests.support.fake_clock import FakeClock
+from tests.support.ops.metrics import metric_names
 from tests.support.paths import ROOT
 from tests.support.threads import NewThreads
 
