@@ -15,7 +15,6 @@ from services.waiting import wait_until
 from tests.support.cli.processes import Cli, Inline
 from tests.support.cli.shop import Shop
 from tests.support.deadlines import FOREVER
-from tests.support.docs.guides import run_python, write_files
 
 MESSAGES = "SELECT COUNT(*) FROM pillarbox_broker_message"
 
@@ -240,11 +239,3 @@ def test_each_key_stays_in_order_while_one_process_is_killed_and_another_is_froz
     handled = shop.rows("SELECT k, event_id FROM handled ORDER BY handled_at")
     added = shop.rows("SELECT event_key, event_id FROM pillarbox_event ORDER BY id")
     assert sorted(handled, key=itemgetter(0)) == sorted(added, key=itemgetter(0))
-
-
-@pytest.mark.long
-def test_the_example_in_the_guide_handles_its_event(cli: Cli, tmp_path: Path) -> None:
-    write_files("brokers", tmp_path)
-    run_python(tmp_path, "shop.py")
-    with cli.started("--app", "shop:box", "run", env={"PYTHONUNBUFFERED": "1"}) as running:
-        running.until(lambda: "Shipping order 7" in running.out, 60)

@@ -66,8 +66,8 @@ def test_with_a_typed_binding_another_type_waits_and_status_names_its_routing_ke
 
 @pytest.fixture
 def documented_users(on_each_version: Service) -> Iterator[dict[str, str]]:
-    """Create the users of the guide's commands, and provide their URLs by name."""
-    guide = (ROOT / "docs/guides/rabbitmq.md").read_text().replace("\\\n", "")
+    """Create the users of the reference's commands, and provide their URLs by name."""
+    guide = (ROOT / "docs/reference/brokers.md").read_text().replace("\\\n", "")
     tags = dict(re.findall(r"rabbitmqctl set_user_tags (\w+) (\w+)", guide))
     api, urls = Management.of(on_each_version.url), {}
     with ExitStack() as stack:

@@ -1,4 +1,4 @@
-"""The tests that the guides show pass, and the broker guides list every option."""
+"""The tests that the guides show pass, and the broker reference lists every option."""
 
 import inspect
 import re
@@ -108,36 +108,37 @@ def test_the_email_handler_sends_its_email(tmp_path: Path) -> None:
     assert "Ran 1 test" in run_python(tmp_path, "manage.py", "test", "test_email")
 
 
-def options_in(guide: str, heading: str) -> set[str]:
+def options_in(broker: str, heading: str) -> set[str]:
     """Return the names in the first column of the section's table."""
-    section = (GUIDES / f"{guide}.md").read_text().split(f"## {heading}\n")[1].split("\n## ")[0]
+    reference = (ROOT / "docs/reference/brokers.md").read_text(encoding="utf-8")
+    section = reference.split(f"### {broker} {heading}\n")[1].split("\n#")[0]
     cells = re.findall(r"^\| (`[^|]+) \|", section, re.M)
     return {name for cell in cells for name in re.findall(r"`([^`]+)`", cell)}
 
 
-def test_the_broker_guides_list_the_url_options() -> None:
-    assert options_in("rabbitmq", "URL options") == set(rabbitmq_url.OPTIONS)
-    assert options_in("nats", "URL options") == set(nats_url.OPTIONS)
-    assert options_in("redis", "URL options") == set(redis_client.OPTIONS)
-    assert options_in("sqs", "URL options") == set(sqs_client.OPTIONS)
+def test_the_broker_reference_lists_the_url_options() -> None:
+    assert options_in("RabbitMQ", "URL options") == set(rabbitmq_url.OPTIONS)
+    assert options_in("NATS", "URL options") == set(nats_url.OPTIONS)
+    assert options_in("Redis", "URL options") == set(redis_client.OPTIONS)
+    assert options_in("SQS", "URL options") == set(sqs_client.OPTIONS)
     # All other options belong to librdkafka.
-    assert options_in("kafka", "URL options") >= {kafka_url.CLOUDEVENTS_OPTION, "password_file"}
+    assert options_in("Kafka", "URL options") >= {kafka_url.CLOUDEVENTS_OPTION, "password_file"}
 
 
 @pytest.mark.parametrize(
-    ("guide", "source", "extra"),
+    ("broker", "source", "extra"),
     [
-        ("kafka", KafkaSource, FetchSettings._fields),
-        ("rabbitmq", RabbitSource, ()),
-        ("nats", NatsSource, ()),
-        ("redis", RedisSource, ()),
-        ("sqs", SqsSource, ()),
+        ("Kafka", KafkaSource, FetchSettings._fields),
+        ("RabbitMQ", RabbitSource, ()),
+        ("NATS", NatsSource, ()),
+        ("Redis", RedisSource, ()),
+        ("SQS", SqsSource, ()),
     ],
 )
-def test_the_broker_guides_list_the_consumer_options(guide: str, source: type, extra: tuple[str, ...]) -> None:
+def test_the_broker_reference_lists_the_consumer_options(broker: str, source: type, extra: tuple[str, ...]) -> None:
     parameters = inspect.signature(source).parameters.values()
     keywords = {parameter.name for parameter in parameters if parameter.kind is parameter.KEYWORD_ONLY}
-    assert options_in(guide, "Consumer options") == {*keywords, *extra}
+    assert options_in(broker, "consumer options") == {*keywords, *extra}
 
 
 def test_the_guide_for_other_languages_lists_the_test_vectors() -> None:

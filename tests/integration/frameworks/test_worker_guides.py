@@ -21,12 +21,11 @@ COMMANDS = {
 BROKER_VARIABLES = {"celery": "CELERY_BROKER_URL", "dramatiq": "RABBITMQ_URL", "faststream": "PILLARBOX_BROKER"}
 
 
-@pytest.mark.parametrize(("framework", "guide"), [("celery", "celery-sqlalchemy"), ("faststream", "faststream")])
 @pytest.mark.long
-def test_the_test_in_a_guide_passes_on_its_example(framework, guide, postgres_url, tmp_path):
-    shutil.copy(ROOT / "examples" / framework / "shop.py", tmp_path)
-    (tmp_path / "test_shop.py").write_text(dict(blocks(GUIDES / f"{guide}.md"))["file: test_shop.py"])
-    variables = {"PILLARBOX_DATABASE": postgres_url, BROKER_VARIABLES[framework]: "amqp://127.0.0.1:1"}
+def test_the_test_in_the_faststream_guide_passes_on_its_example(postgres_url, tmp_path):
+    shutil.copy(ROOT / "examples" / "faststream" / "shop.py", tmp_path)
+    (tmp_path / "test_shop.py").write_text(dict(blocks(GUIDES / "faststream.md"))["file: test_shop.py"])
+    variables = {"PILLARBOX_DATABASE": postgres_url, "PILLARBOX_BROKER": "amqp://127.0.0.1:1"}
     with installed_engine(postgres_url), worker(tmp_path, "-m", "pytest", "-q", **variables) as run:
         assert run.wait(90) == 0
 

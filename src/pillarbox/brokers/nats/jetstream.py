@@ -66,7 +66,7 @@ class JetStreamApi:
             if not isinstance(refusal, APIError) or refusal.code not in (400, 409):
                 raise
 
-            fix = "Compare your stream and consumer with docs/guides/nats.md."
+            fix = "Compare your stream and consumer with docs/guides/nats.md and docs/reference/brokers.md."
             if refusal.err_code == MAX_ACK_PENDING_TOO_HIGH:
                 fix = (
                     f"Raise that limit to {config.max_ack_pending}, or create the consumer yourself with the limit as"

@@ -72,7 +72,7 @@ class NatsUrl(NamedTuple):
 
 
 def parse_nats_url(url: str) -> NatsUrl:
-    """Parse the URL, or raise InvalidUrlError. docs/guides/nats.md describes the options."""
+    """Parse the URL, or raise InvalidUrlError. docs/reference/brokers.md describes the options."""
     parts = parse_broker_url(url, example=EXAMPLE, default_port=4222)
     refuse_unknown_options(parts, OPTIONS)
     if parts.path:

@@ -174,7 +174,7 @@ class RedisClient:
         """Convert an error of redis-py to an error with a code and a remedy."""
         text = str(error).rstrip(".")
         if is_access_denied(error):
-            fix = "Check the URL's user and password. docs/guides/redis.md lists the ACL rules that Pillarbox needs."
+            fix = "Check the URL's user and password. docs/reference/brokers.md lists the necessary ACL rules."
             return AccessDeniedError(f"{self.name} denied access: {text}.", fix=fix)
 
         if isinstance(error, redis.exceptions.OutOfMemoryError):

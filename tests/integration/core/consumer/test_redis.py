@@ -22,7 +22,7 @@ from pillarbox_lab.soak.report import render_markdown
 from services.waiting import wait_until
 from tests.support.brokers.redis import Redis
 from tests.support.deadlines import FOREVER
-from tests.support.docs.guides import GUIDES
+from tests.support.paths import ROOT
 from tests.support.servers.redis_server import OwnRedis, own_redis
 
 pytestmark = pytest.mark.usefixtures("redis_url")  # The tests start their own servers, from the same download.
@@ -386,8 +386,8 @@ def test_members_and_lag_are_reported(harness: SourceHarness, server: OwnRedis) 
     assert read_subscriptions(server.url, [Topic("missing")], [("c", "absent")], timeout=60) == ([], [], "")
 
 
-def test_acl_rules_in_the_guide_allow_everything_that_pillarbox_does(server: OwnRedis) -> None:
-    for rules in re.findall(r"^ACL SETUSER .*", (GUIDES / "redis.md").read_text(), re.M):
+def test_acl_rules_in_the_reference_allow_everything_that_pillarbox_does(server: OwnRedis) -> None:
+    for rules in re.findall(r"^ACL SETUSER .*", (ROOT / "docs/reference/brokers.md").read_text(), re.M):
         server.client.execute_command(*rules.split())
     harness = SourceHarness(Redis(server.url.replace("//", "//shop:password@") + "/1"))
     harness.source = "orders"
