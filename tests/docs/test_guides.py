@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from pillarbox.brokers.kafka import url as kafka_url
-from pillarbox.brokers.kafka.client import FetchSettings
+from pillarbox.brokers.kafka.consumer_client import FetchSettings
 from pillarbox.brokers.kafka.source import KafkaSource
 from pillarbox.brokers.nats import url as nats_url
 from pillarbox.brokers.nats.source import NatsSource

@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-from pillarbox.brokers.ordering import partition_of_key
+from pillarbox.brokers.partitioning import partition_of_key
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.events.destination import Topic
 from pillarbox_lab.brokers import open_publisher

@@ -6,7 +6,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from pillarbox.brokers.kafka.client import parse_consumer_url
+from pillarbox.brokers.kafka.consumer_client import parse_consumer_url
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
 from pillarbox.brokers.kafka.source import KafkaSource
 from pillarbox.brokers.kafka.url import gapless_config, parse_kafka_url

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pillarbox.brokers.ordering import murmur2, partition_of_key
+from pillarbox.brokers.partitioning import murmur2, partition_of_key
 
 
 @pytest.mark.parametrize(

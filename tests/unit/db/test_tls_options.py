@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox.brokers.kafka.client import parse_consumer_url
+from pillarbox.brokers.kafka.consumer_client import parse_consumer_url
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url

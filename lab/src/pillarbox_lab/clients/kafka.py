@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, libversion, version
 
-from pillarbox.brokers.kafka.client import FetchSettings, create_consumer
+from pillarbox.brokers.kafka.consumer_client import FetchSettings, create_consumer
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.events.destination import Destination
 from pillarbox.support.faultpoints import reach

@@ -22,7 +22,8 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # documented,
     ResourceType,
 )
 
-from pillarbox.brokers.kafka.client import FetchSettings, KafkaClients, create_consumer
+from pillarbox.brokers.kafka.client import KafkaClients
+from pillarbox.brokers.kafka.consumer_client import FetchSettings, create_consumer
 from pillarbox.brokers.kafka.new_groups import fetch_committed
 from pillarbox.brokers.kafka.reader import text_headers
 from pillarbox.brokers.kafka.topics import MIN_IN_SYNC, TopicReplication, build_replication, fetch_config

@@ -15,13 +15,8 @@ from confluent_kafka.admin import ConfigResource  # type: ignore[attr-defined]
 from confluent_kafka.cimpl import Consumer  # instrumentation libraries replace the top-level class
 
 from pillarbox.brokers.consuming import StoredRecord
-from pillarbox.brokers.kafka.client import (
-    FetchSettings,
-    KafkaClients,
-    create_consumer,
-    parse_consumer_url,
-    require_topics,
-)
+from pillarbox.brokers.kafka.client import KafkaClients
+from pillarbox.brokers.kafka.consumer_client import FetchSettings, create_consumer, parse_consumer_url, require_topics
 from pillarbox.brokers.kafka.private_confluent_kafka import Headers, repair_headers
 from pillarbox.brokers.kafka.url import KafkaUrl
 from pillarbox.errors import BrokerUnavailableError

@@ -35,7 +35,7 @@ def test_paused_partition_is_read_again_after_it_is_revoked_and_reassigned(
     under_test = Kafka(kafka_url, kafka_admin, make_topic)
     harness = SourceHarness(under_test)
     clients = record_instances(monkeypatch, ObservedClient)
-    monkeypatch.setattr("pillarbox.brokers.kafka.client.Consumer", ObservedClient)
+    monkeypatch.setattr("pillarbox.brokers.kafka.consumer_client.Consumer", ObservedClient)
     monkeypatch.setattr("pillarbox.brokers.kafka.source.MessageBuffer", lambda: MessageBuffer(max_messages=1))
 
     def open_member() -> tuple[KafkaSource, ObservedClient]:
