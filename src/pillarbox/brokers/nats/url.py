@@ -6,18 +6,8 @@ import ssl
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
-from pillarbox.brokers.url import (
-    PASSWORD_FILE,
-    TLS_OPTIONS,
-    Reloading,
-    format_host,
-    load_password,
-    load_tls_context,
-    parse_bool_option,
-    parse_broker_url,
-    refuse_tls_options,
-    refuse_unknown_options,
-)
+from pillarbox.brokers.credentials import PASSWORD_FILE, Reloading, load_password, load_tls_context, refuse_tls_options
+from pillarbox.brokers.url import TLS_OPTIONS, format_host, parse_bool_option, parse_broker_url, refuse_unknown_options
 from pillarbox.errors import InvalidUrlError
 from pillarbox.events.message import Message
 

@@ -18,9 +18,9 @@ from pika.exceptions import (
     StreamLostError,
 )
 
+from pillarbox.brokers.credentials import advise_on_certificate
 from pillarbox.brokers.publishing import Cause, InvalidRow, Rejected
 from pillarbox.brokers.rabbitmq.url import RabbitUrl
-from pillarbox.brokers.url import advise_on_certificate
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, PillarboxError
 from pillarbox.events.message import Message
 

@@ -13,12 +13,13 @@ from typing import Any, Final
 from urllib.parse import quote, urlsplit
 
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
-from pillarbox.brokers.url import add_proxy_advice, format_host, open_url
+from pillarbox.brokers.url import format_host
 from pillarbox.errors import (
     AccessDeniedError,
     BrokerError,
     BrokerUnavailableError,
 )
+from pillarbox.support.http import add_proxy_advice, open_url
 from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.rabbitmq")

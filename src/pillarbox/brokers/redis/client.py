@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import redis
 
+from pillarbox.brokers import credentials
 from pillarbox.brokers import url as urls
 from pillarbox.errors import (
     AccessDeniedError,
@@ -22,7 +23,7 @@ from pillarbox.errors import (
 )
 from pillarbox.support.certificates import SKIPPED_CHECKS
 
-OPTIONS: Final = ("durable", "replicas", "maxmemory_policy", *urls.TLS_OPTIONS, urls.PASSWORD_FILE)
+OPTIONS: Final = ("durable", "replicas", "maxmemory_policy", *urls.TLS_OPTIONS, credentials.PASSWORD_FILE)
 _EXAMPLE: Final = "redis://user:password@localhost:6379/0"
 
 Command = Sequence[str | bytes | int]
@@ -56,11 +57,12 @@ class RedisUrl:
         self.maxmemory_policy = parts.options.get("maxmemory_policy")
         self.durable = urls.parse_bool_option(parts, "durable", default=True)
 
-        self._password = urls.load_password(parts)
+        self._password = credentials.load_password(parts)
         if parts.scheme == "rediss":
-            urls.load_tls_context(parts)  # This only validates the options, because redis-py reads the files itself.
+            # This only validates the options, because redis-py reads the files itself.
+            credentials.load_tls_context(parts)
         else:
-            urls.refuse_tls_options(parts, fix="Begin the URL with rediss://.")
+            credentials.refuse_tls_options(parts, fix="Begin the URL with rediss://.")
 
     def create_connection(self, timeout: float) -> redis.Connection:
         """Create a connection that is not connected yet. It does not retry commands."""
@@ -189,7 +191,7 @@ class RedisClient:
             return BrokerUnavailableError(f"{self.name} refused a command: {text}.", fix=fix)
 
         if "certificate verify failed" in text:  # redis-py keeps only the text of the TLS error.
-            fix = urls.advise_on_certificate(has_ca="ca" in self.url.parts.options)
+            fix = credentials.advise_on_certificate(has_ca="ca" in self.url.parts.options)
             if sys.version_info >= (3, 13) and not _CAN_SKIP_CHECKS:
                 fix += " If the error names an extension or a key identifier, upgrade redis-py to version 7 or newer."
             return BrokerUnavailableError(f"{self.name}: the TLS handshake failed: {text}.", fix=fix)

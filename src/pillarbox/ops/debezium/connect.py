@@ -18,18 +18,10 @@ from typing import Any, Final
 from urllib.parse import quote, urlsplit
 from zipfile import ZipFile
 
-from pillarbox.brokers.url import (
-    PASSWORD_FILE,
-    TLS_OPTIONS,
-    add_proxy_advice,
-    load_password,
-    load_tls_context,
-    open_url,
-    parse_broker_url,
-    refuse_tls_options,
-    refuse_unknown_options,
-)
+from pillarbox.brokers.credentials import PASSWORD_FILE, load_password, load_tls_context, refuse_tls_options
+from pillarbox.brokers.url import TLS_OPTIONS, parse_broker_url, refuse_unknown_options
 from pillarbox.errors import ConfigError, ConnectorFailedError, InvalidUrlError, KafkaConnectUnavailableError
+from pillarbox.support.http import add_proxy_advice, open_url
 from pillarbox.support.text.masking import mask_text, mask_whole_url
 
 TIMEOUT: Final = 90.0

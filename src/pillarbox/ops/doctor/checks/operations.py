@@ -13,7 +13,6 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from pillarbox.brokers.url import add_proxy_advice, open_url
 from pillarbox.db import modes
 from pillarbox.errors import ConfigError, PrometheusUnavailableError
 from pillarbox.ops.doctor.checks import check, list_findings, passed, unknown, warned
@@ -21,6 +20,7 @@ from pillarbox.ops.doctor.context import REQUEST_TIMEOUT, CannotCheckError, Chec
 from pillarbox.ops.doctor.report import Evidence
 from pillarbox.ops.doctor.sql import tables
 from pillarbox.ops.status.causes import CAUSES
+from pillarbox.support.http import add_proxy_advice, open_url
 from pillarbox.support.text.i18n import gettext
 from pillarbox.support.text.wording import age, counted
 
