@@ -57,7 +57,7 @@ with box.running():
     wait_until(lambda: reports and query(states) == ["DEAD", "HELD", "RETRY"], what=lambda: str(query(states)))
 assert reports == [{"id": refused, "type": "order.created", "error": "PermissionError: The account is closed."}]
 """
-    run_after_page("guides/failures.md", script, tmp_path)
+    run_after_page("reference/failures.md", script, tmp_path)
 
 
 def test_the_request_id_and_the_tenant_follow_an_event_and_its_follow_up_event(tmp_path: Path) -> None:
@@ -77,21 +77,21 @@ with box.running():
     wait_until(lambda: len(seen) == 3)
 assert seen == sent
 """
-    run_after_page("guides/consumers.md", script, tmp_path)
+    run_after_page("guides/existing-code.md", script, tmp_path)
 
 
 def test_a_new_mailer_sends_no_email_for_an_old_order(tmp_path: Path) -> None:
     script = """
 emails = []
 print = lambda message, event_id: emails.append(event_id)
-add(Event(OrderCreated("old"), key="1"))
+add(OrderPlaced(1, "old"))
 box.run_consumers = False
 with box.running():
     wait_until(lambda: query("SELECT id FROM pillarbox_receipt"))
 box.run_consumers = True
 with box.running():
     wait_until(lambda: mailer.health().ready)
-    new = add(Event(OrderCreated("new"), key="1"))
+    new = add(OrderPlaced(1, "new"))
     wait_until(lambda: new in emails)
 assert emails == [new]
 """

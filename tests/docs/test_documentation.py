@@ -12,7 +12,9 @@ from pathlib import Path
 from urllib.parse import unquote
 
 import pytest
+from sqlalchemy import NullPool, create_engine
 
+from pillarbox import install
 from tests.support.docs.code_blocks import blocks, write_block
 from tests.support.docs.links import find_anchors, find_relative_links
 from tests.support.paths import ROOT, python_path
@@ -22,6 +24,8 @@ PAGES = [ROOT / "README.md", ROOT / "README.zh-CN.md", *sorted((ROOT / "docs").g
 WALKTHROUGHS = [ROOT / "README.md", *(ROOT / "docs" / "getting-started").glob("*.md")]
 # test_chinese_pages.py checks that these pages have the same code as the English ones.
 TRANSLATIONS = [ROOT / "README.zh-CN.md", *(ROOT / "docs" / "zh").glob("**/*.md")]
+# The reader of these pages has run `pillarbox init`.
+PAGES_AFTER_INIT = [ROOT / "docs" / "guides" / "adding-events.md"]
 PAGES_WITH_CODE = [
     page
     for page in PAGES
@@ -32,6 +36,9 @@ PAGES_WITH_CODE = [
 
 @pytest.mark.parametrize("page", PAGES_WITH_CODE, ids=lambda page: page.relative_to(ROOT).as_posix())
 def test_the_examples_of_a_page_run_in_order(page: Path, tmp_path: Path) -> None:
+    if page in PAGES_AFTER_INIT:
+        install(create_engine(f"sqlite:///{tmp_path / 'shop.db'}", poolclass=NullPool))
+
     script: list[str] = []
     for directive, code in blocks(page):
         if directive.startswith(("file: ", "append: ")):

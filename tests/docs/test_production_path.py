@@ -10,7 +10,8 @@ from pillarbox import install
 from tests.support.paths import ROOT
 
 README = ROOT / "README.md"
-CHECKLIST = ROOT / "docs" / "operations" / "checklist.md"
+DOCS = ROOT / "docs"
+CHECKLIST = DOCS / "operations" / "checklist.md"
 
 
 def read(page: Path) -> str:
@@ -32,12 +33,24 @@ def test_the_readme_has_at_most_600_words_of_prose() -> None:
 
 
 @pytest.mark.parametrize("framework", ["django", "fastapi", "sqlalchemy"])
-def test_five_linked_pages_of_at_most_4000_words_lead_to_production(framework: str) -> None:
-    quick_start = ROOT / "docs" / "getting-started" / f"{framework}.md"
-    from_quick_start = [quick_start.with_name("installation.md"), ROOT / "docs/guides/external-effects.md", CHECKLIST]
-    assert quick_start in linked_pages(README)
-    assert linked_pages(quick_start).issuperset(from_quick_start)
-    assert sum(len(read_without_code(page).split()) for page in (README, quick_start, *from_quick_start)) <= 4000
+def test_the_readme_and_the_pages_that_follow_it_reach_production_in_8000_words(framework: str) -> None:
+    """Follow each page's "Next" links, and count the code too."""
+    path = [README, DOCS / "index.md", DOCS / "getting-started" / "installation.md"]
+    path.append(DOCS / "getting-started" / f"{framework}.md")
+    while path[-1] != CHECKLIST:
+        (target,) = re.findall(r"^Next: \[[^]]+\]\(([^)]+)\)", read(path[-1]), re.M)
+        following = (path[-1].parent / target).resolve()
+        assert following not in path
+        path.append(following)
+
+    assert linked_pages(README).issuperset(path[2:])
+    assert linked_pages(DOCS / "index.md").issuperset(path[2:])
+    assert sum(len(read(page).split()) for page in path) <= 8000
+
+
+def test_the_first_screen_of_the_readme_installs_runs_and_tests() -> None:
+    commands = re.findall(r"^\$ (\w+ \w+)", "\n".join(read(README).splitlines()[:20]), re.M)
+    assert commands == ["pip install", "make demo", "make test"]
 
 
 @pytest.mark.parametrize(("readme", "docs"), [("README.md", "docs"), ("README.zh-CN.md", "docs/zh")])
