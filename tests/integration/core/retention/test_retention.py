@@ -2,11 +2,13 @@
 
 from contextlib import closing
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 from sqlalchemy import Engine
 from sqlalchemy import event as sqlalchemy_event
 
+from pillarbox.core.retention import selection
 from pillarbox.core.retention.archive import ArchivedEvent, ArchiveFunction
 from pillarbox.core.retention.lock import create_prune_lock
 from pillarbox.core.retention.pruner import ARCHIVE_TO_TABLE, Pruner
@@ -265,6 +267,19 @@ def test_large_events_are_pruned_in_small_transactions(
     assert [pruner.step().removed for _ in range(9)] == [1] * 9
     pruner.close()
     assert len(event_ids(outbox)) == 1
+
+
+@pytest.mark.parametrize("state", ["SENT", "DISCARDED"])
+def test_large_events_are_not_read_again_for_each_batch(
+    outbox: SqlOutbox, engine: Engine, monkeypatch: pytest.MonkeyPatch, state: str
+) -> None:
+    insert_events(outbox, [*(EventSpec([state], [60]) for _ in range(10)), EventSpec(["READY"], [0])])
+    monkeypatch.setattr("pillarbox.core.retention.pruner.MAX_BYTES", 1)
+
+    with mock.patch.object(selection, "read_events", wraps=selection.read_events) as read_events:
+        assert prune(engine, RetentionConfig(keep=7 * DAY, keep_dead=7 * DAY)).removed == 10
+
+    assert sum(len(call.args[1]) for call in read_events.call_args_list) < 20
 
 
 def test_crash_within_a_batch_removes_none_of_its_events(outbox: SqlOutbox, engine: Engine) -> None:
