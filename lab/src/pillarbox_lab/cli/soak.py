@@ -19,6 +19,7 @@ from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import option
 from pillarbox.cli.output import console
 from pillarbox.support.text.masking import mask_text, mask_whole_url
+from pillarbox.support.text.times import parse_duration
 from pillarbox.support.text.wording import shell_quote
 from pillarbox_lab.cli.options import KafkaAddressMap, LabDatabase
 from pillarbox_lab.signals import TERMINATION_SIGNALS
@@ -136,10 +137,12 @@ def _parse_consumer_options(text: str) -> dict[str, Any]:
 
 def _parse_duration(text: str) -> float:
     """Parse `2s`, `500ms`, `1m` or a plain number of seconds."""
-    match = re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*(ms|s|m|)\s*", text)
-    if match is None:
-        raise typer.BadParameter(f"{text!r} is not a duration such as 2s or 500ms", param_hint="--kill-every")
-    return float(match[1]) * {"ms": 0.001, "s": 1.0, "m": 60.0, "": 1.0}[match[2]]
+    for spelling in (text, f"{text}s"):
+        seconds = parse_duration(spelling)
+        if seconds is not None:
+            return seconds
+
+    raise typer.BadParameter(f"{text!r} is not a duration such as 2s or 500ms", param_hint="--kill-every")
 
 
 @contextmanager

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -22,6 +22,7 @@ from pillarbox.ops.status import coverage
 from pillarbox.ops.status.diagnose import runbooks
 from pillarbox.ops.status.diagnose.database import count_rewound_minutes, diagnose_database_error
 from pillarbox.support.text.i18n import gettext
+from pillarbox.support.text.times import parse_timestamp
 
 T = TypeVar("T")
 Context = dict[str, Any]
@@ -198,14 +199,11 @@ def _parse_time(text: str, *, at_end: bool = False) -> datetime | None:
         return None
 
     try:
-        timestamp = datetime.fromisoformat(text)
-    except ValueError:
-        timestamp = None
-
-    if timestamp is None or not 1971 <= timestamp.year <= 9000:
-        raise HttpError(400, gettext("Write a time like 2026-03-01T14:00."))
+        timestamp = parse_timestamp(text)
+    except (ValueError, OverflowError) as error:
+        raise HttpError(400, gettext("Write a time like 2026-03-01T14:00.")) from error
 
     if at_end and len(text) in _PRECISION_BY_LENGTH:
         timestamp += _PRECISION_BY_LENGTH[len(text)] - timedelta.resolution
 
-    return timestamp if timestamp.tzinfo else timestamp.replace(tzinfo=UTC)
+    return timestamp
