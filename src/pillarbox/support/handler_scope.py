@@ -119,6 +119,9 @@ def separate_transaction() -> Iterator[None]:
     It also covers the tasks that you start inside it. Use a plain ``with`` in async code too. Outside a handler or a
     function with ``@once``, it has no effect.
 
+    Yields:
+        Nothing.
+
     Example:
         with separate_transaction(), SessionLocal.begin() as audit:
             audit.add(Attempt(event_id=event.id))

@@ -127,6 +127,7 @@ OMITTED_COMMANDS = {
     "metrics": "the scenario refreshes them without a server",
     "debezium": "needs Kafka Connect",
     "discard-unfinished": "runs once, on a copy of a database",
+    "move-handlers": "runs once, and must copy all records of a stopped consumer",
 }
 
 

@@ -10,6 +10,7 @@ from celery.app.trace import build_tracer
 from sqlalchemy import Engine, create_engine
 from sqlalchemy.orm import sessionmaker
 
+from pillarbox import separate_transaction
 from pillarbox.frameworks.celery import configure, once
 from tests.support.frameworks.workers import die_once_at, log_work
 
@@ -39,7 +40,8 @@ def application(engine: Engine, broker: str, backend: str | None = None, *, acks
     def disconnect(session):
         session.execute(log_work("disconnect"))
         if os.path.exists("disconnect"):
-            return double.run(8)  # a nested call under this task's request must not count as a duplicate
+            with separate_transaction():
+                return double.run(8)  # a nested call under this task's request must not count as a duplicate
         os.mkdir("disconnect")
         backend_pid = session.connection().exec_driver_sql("SELECT pg_backend_pid()").scalar()
         with engine.connect() as other:  # so that the commit fails

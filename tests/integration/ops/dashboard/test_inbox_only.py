@@ -9,7 +9,7 @@ from uuid import uuid4
 import pytest
 
 from pillarbox import install
-from pillarbox.core.inbox import event_types, heartbeats
+from pillarbox.core.inbox import heartbeats
 from pillarbox.ops.status.wiring import collect_backlog
 from pillarbox.ops.telemetry.backlog import BacklogCache
 from pillarbox.ops.telemetry.metrics import RelayCollector
@@ -64,17 +64,15 @@ def test_the_commands_need_only_the_inbox(service: DashboardHarness, inline: Inl
     assert run("status", "--json").json["findings"] == []
 
 
-def test_the_tab_counts_each_consumer_with_a_problem_once_and_a_dropped_type_is_shown(
-    service: DashboardHarness,
-) -> None:
+def test_the_tab_counts_each_consumer_with_a_problem_once(service: DashboardHarness) -> None:
     with service.engine.begin() as connection:
         for name in ("mailer", "audit"):
             heartbeats.write(
                 connection, name, name, heartbeats.Report(sources=["orders"], stopped=True, interval=3_600)
             )
-        for name in ("mailer", "stock"):
-            event_types.record_dropped(connection, name, "order.placed")
-    service.open().assert_text("Consumers 2 Doctor", "Consumer mailer drops events of type order.placed")
+    for name in ("mailer", "stock"):
+        service.shop.park(parked_event(str(uuid4()), "b", "TimeoutError"), consumer=name)
+    service.open().assert_text("Consumers 2 Doctor", "Consumer mailer has 1 dead letter")
 
 
 @on_servers

@@ -105,7 +105,7 @@ def test_retry_cannot_be_discarded_between_the_check_for_that_and_its_settlement
     relay.settle(parked=retries)
     count_locked_rows = partial(count_locked, outbox, "pillarbox_parked")
 
-    with before_statement(outbox.relay_engine, "state = 'DISCARDED'", count_locked_rows) as counts:
+    with before_statement(outbox.relay_engine, "state IN ('DISCARDED'", count_locked_rows) as counts:
         relay.settle(parked_again=retries)
 
     assert counts == [2]
