@@ -13,6 +13,8 @@ from sqlalchemy.orm import Session
 from pillarbox import AsyncInbox, ConsumerSettings, Event, FailurePolicy, Inbox, Pillarbox, Received, event_type
 from pillarbox.frameworks.django import Consumer as DjangoConsumer
 from pillarbox.frameworks.django import outbox
+from pillarbox.frameworks.django import outbox as django_outbox
+from pillarbox.testing import OutboxRecorder
 
 # isort: split
 from pillarbox import OutBox  # noqa: F401  # WRONG
@@ -117,3 +119,13 @@ def payload_only(event: A) -> None: ...
 annotated(1, Session())  # WRONG
 outbox.add(A(1))
 outbox.add({"n": 1})  # WRONG
+
+
+def deliver_without_an_outbox(recorder: OutboxRecorder) -> None:
+    recorder.deliver_to(stock, A(1), Event({}, type="b"), to="orders")
+    recorder.deliver_to(stock, {"n": 1})  # WRONG
+
+
+def add_in_django() -> None:
+    django_outbox.add(A(1))
+    django_outbox.add({"n": 1})  # WRONG

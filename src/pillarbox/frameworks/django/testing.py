@@ -32,6 +32,10 @@ class DjangoRecorder(OutboxRecorder):
         finally:
             outbox.rows_written.disconnect(self._on_rows_written)
 
+    def clear(self) -> None:
+        super().clear()
+        self._written = []
+
     def _on_rows_written(self, sender: str, rows: Sequence[Row], **_: Any) -> None:
         self._on_add([row.message for row in rows])
         self._commit_times |= {row.message.event_id: datetime.now(UTC) for row in rows}

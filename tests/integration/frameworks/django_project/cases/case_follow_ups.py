@@ -29,3 +29,23 @@ class FollowUpEvents(TestCase):
         events.deliver_to(consumer, at=tomorrow)
 
         assert handled == ["placed", "paid", "expired"]
+
+    def test_another_services_event_is_delivered_after_the_earlier_ones_were_cleared(self):
+        consumer = Consumer("follow-ups", sources=["orders"])
+        handled = []
+
+        def handle(event):
+            handled.append(event.type)
+            if event.type == "placed":
+                outbox.add(Event({}, type="paid"), to="orders")
+
+        for event_type in ("placed", "paid", "setup"):
+            consumer.on(event_type)(handle)
+
+        with captured_events() as events, atomic():
+            outbox.add(Event({}, type="setup"), to="orders")
+        events.clear()
+        events.deliver_to(consumer, Event({}, type="placed"))
+
+        assert handled == ["placed", "paid"]
+        assert events.one().type == "paid"
