@@ -35,6 +35,24 @@ def load_applications(setting: Iterable[object]) -> dict[str, TaskApplication]:
     return applications
 
 
+def list_imported_objects(item: object) -> list[object]:
+    """Return the objects in one item of ``tasks`` that may be applications. This imports nothing."""
+    target = item
+    if isinstance(item, str):
+        target = sys.modules.get(item)
+        if target is None:
+            module_name, _, attributes = item.rpartition(":" if ":" in item else ".")
+            target = sys.modules.get(module_name)
+            for attribute in attributes.split("."):
+                target = getattr(target, attribute, None)
+
+    if not isinstance(target, ModuleType):
+        return [target]
+
+    modules = [target, sys.modules.get(f"{target.__name__}.celery")]
+    return [value for module in modules if module for value in vars(module).values()]
+
+
 def _load_item(item: object) -> list[TaskApplication]:
     target = _import_path(item) if isinstance(item, str) else item
     candidates = _list_module_objects(target) if isinstance(target, ModuleType) else [target]
