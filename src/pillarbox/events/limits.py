@@ -10,6 +10,9 @@ MAX_NAME_LENGTH = 255
 _AMQP_SHORT_STRINGS = frozenset({"routing key", "exchange", "topic", "event type"})
 """Fields that can become an exchange or a routing key. AMQP measures their limit of 255 in bytes, not characters."""
 
+MAX_DESTINATIONS = 30_000
+"""The maximum number of destinations of one event. The tables number them in SMALLINT columns."""
+
 MAX_HEADERS_BYTES = 16_384
 """The maximum size of all the user's headers together, encoded as JSON."""
 

@@ -32,6 +32,7 @@ from pillarbox.events.foreign import (
     assign_event_id,
     detect_json,
     is_native,
+    is_nested_too_deeply,
     is_unparsed,
     read_standard_formats,
 )
@@ -178,6 +179,11 @@ class MessageParser:
             missing.append("event ID")
         if not headers.get(TYPE):
             missing.append("event type")
+        if missing and is_nested_too_deeply(incoming.body):  # A structured CloudEvent has its attributes in the body.
+            raise MalformedMessageError(
+                f"A message on {incoming.source!r} cannot be parsed: its JSON is nested too deeply.",
+                fix="Make the producer send the event again with fewer levels, and discard the dead letter.",
+            )
         if missing:
             raise MalformedMessageError(
                 f"A message on {incoming.source!r} has no {' and no '.join(missing)}.",
