@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from pillarbox import event_type
 
 
-@event_type("order.placed", version=1)
+@event_type("order.placed", aggregate="order", id_field="number", to="orders")
 @dataclass(frozen=True, slots=True)
 class OrderPlaced:
     """An order was accepted and needs its goods reserved."""
@@ -15,7 +15,7 @@ class OrderPlaced:
     quantity: int
 
 
-@event_type("stock.reserved", version=1)
+@event_type("stock.reserved", aggregate="order", id_field="number", to="stock")
 @dataclass(frozen=True, slots=True)
 class StockReserved:
     """The goods for an order were reserved."""
@@ -23,7 +23,7 @@ class StockReserved:
     number: str
 
 
-@event_type("stock.refused", version=1)
+@event_type("stock.refused", aggregate="order", id_field="number", to="stock")
 @dataclass(frozen=True, slots=True)
 class StockRefused:
     """There is not enough stock, so the order must be cancelled."""
