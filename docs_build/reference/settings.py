@@ -19,24 +19,27 @@ def generate() -> Iterator[str]:
     yield from _describe_section(Config, "")
 
 
-def _describe_section(model: type[BaseModel], prefix: str) -> Iterator[str]:
+def _describe_section(model: type[BaseModel], prefix: str, defaults: BaseModel | None = None) -> Iterator[str]:
     descriptions = field_descriptions(model)
     schemas = model.model_json_schema()["properties"]
-    subsections: dict[str, type[BaseModel]] = {}
+    subsections: dict[str, tuple[type[BaseModel], BaseModel | None]] = {}
     for name, field in model.model_fields.items():
         key = prefix + name
         if isinstance(field.default, BaseModel):
-            subsections[key] = type(field.default)
+            subsections[key] = (type(field.default), field.default)
         elif key == "outboxes":
-            subsections[f"{key}.NAME"] = OutboxConfig
+            subsections[f"{key}.NAME"] = (OutboxConfig, None)
         else:
             yield f"### `{key}`"
             yield prose(require(descriptions.get(name), key))
-            yield _list_facts(key, schemas[name])
-    for key, subsection in subsections.items():
+            schema = schemas[name]
+            if defaults is not None and schema.get("default") is None:  # The enclosing section can fill it in.
+                schema = schema | {"default": getattr(defaults, name)}
+            yield _list_facts(key, schema)
+    for key, (subsection, section_defaults) in subsections.items():
         yield f"## `[{key}]`"
         yield prose(docstring(subsection))
-        yield from _describe_section(subsection, f"{key}.")
+        yield from _describe_section(subsection, f"{key}.", section_defaults)
 
 
 def _list_facts(key: str, schema: dict[str, Any]) -> str:

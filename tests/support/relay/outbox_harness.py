@@ -20,7 +20,7 @@ from tests.support.relay_intervals import with_intervals
 
 FAST_SETTINGS: dict[str, Any] = {
     "poll_max": 0.05,
-    "retry": RetryPolicy(base=0.01, cap=0.05),
+    "retry": RetryPolicy(base=0.01, cap=0.05, max_attempts=10),
 }
 
 

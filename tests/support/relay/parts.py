@@ -41,7 +41,7 @@ class RelayParts:
         self.store = MemoryStore(self.outbox, relay_id="a")
         self.publisher = MemoryPublisher()
 
-        retry = RetryPolicy(base=RETRY_DELAY, cap=RETRY_DELAY, jitter=False)
+        retry = RetryPolicy(base=RETRY_DELAY, cap=RETRY_DELAY, max_attempts=10, jitter=False)
         self.rules = FailureRules(retry, keep_order=True, rng=lambda: 0.0, probe_delay=lambda _: RETRY_DELAY)
         self._start()
 

@@ -242,7 +242,9 @@ def test_event_that_never_fits_into_its_destination_becomes_a_dead_letter(
             with harness.database.engine.begin() as connection:
                 insert.insert(connection, [insert.build_row(message, ())])
 
-        with running_relay(harness.url, make_publisher(url, timeout=5), retry=RetryPolicy(max_attempts=1)) as relay:
+        with running_relay(
+            harness.url, make_publisher(url, timeout=5), retry=RetryPolicy(base=1, cap=60, max_attempts=1)
+        ) as relay:
             add("large", 10_000)
             wait_until(lambda: relay.stats.retried)
             add("small", 1)

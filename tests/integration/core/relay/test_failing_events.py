@@ -118,7 +118,7 @@ def check_other_keys_are_published(
     add(bad, range(count))
     publisher = target if isinstance(target, Publisher) else None
     applications = {} if publisher else load_applications([target])
-    retry = RetryPolicy(max_attempts=1)
+    retry = RetryPolicy(base=1, cap=60, max_attempts=1)
     with running_relay(
         harness.url, publisher, lease=60, applications=applications, due_interval=1, retry=retry
     ) as relay:

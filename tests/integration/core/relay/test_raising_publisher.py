@@ -52,7 +52,7 @@ class RaisingKafka(KafkaPublisher):
 def test_only_the_event_that_raises_is_not_published(kafka_url: str, make_topic: MakeTopic) -> None:
     topic, outbox, publisher = make_topic(1), MemoryOutbox(), RaisingKafka.from_url(kafka_url, timeout=60)
     assert isinstance(publisher, RaisingKafka)
-    relay_settings = settings(FOREVER, broker_timeout=60, retry=RetryPolicy(max_attempts=1))
+    relay_settings = settings(FOREVER, broker_timeout=60, retry=RetryPolicy(base=1, cap=60, max_attempts=1))
     relay = RelayRunner(MemoryStore(outbox, lease=FOREVER), publisher, relay_settings)
     good: list[Message] = []
 

@@ -99,7 +99,9 @@ def test_a_scheduled_event_is_late_once_its_time_has_passed(outbox: SqlOutbox, m
 def test_a_destination_that_rejects_every_event_is_reported(outbox: SqlOutbox, monitor: Monitor) -> None:
     outbox.add([event(key="a")])
     relay = outbox.relay()
-    rules = FailureRules(RetryPolicy(), True, lambda: 0.5, lambda scope: 60.0, lambda destination: 1_000)
+    rules = FailureRules(
+        RetryPolicy(base=1, cap=60, max_attempts=10), True, lambda: 0.5, lambda scope: 60.0, lambda destination: 1_000
+    )
     decision = decide(Batch({}, relay.read()), [Rejected("invalid", scope="event", certain=True)], rules)
     relay.settle(parked=decision.parked)
     assert findings_by_cause(monitor)["destination-rejects"].evidence == [

@@ -78,7 +78,7 @@ def test_a_retry_is_published_while_its_partition_is_busy(keep_order: bool) -> N
     traffic, event = SteadyTraffic(), message(NEIGHBOR, 1)
     traffic.reject_once(event)
     traffic.outbox.add([event])
-    retry = RetryPolicy(base=DUE_AT - BATCH_SECONDS, jitter=False)
+    retry = RetryPolicy(base=DUE_AT - BATCH_SECONDS, cap=60, max_attempts=10, jitter=False)
     traffic.run_until_deadline(RelaySettings(retry=retry, keep_order=keep_order))
     assert event in traffic.arrived
 
@@ -88,7 +88,7 @@ def test_a_replayed_dead_letter_is_published_while_its_partition_is_busy() -> No
     traffic.reject_once(event)
     (row_id,) = traffic.outbox.add([event])
     traffic.when_due.append(lambda: traffic.outbox.replay(row_id))
-    traffic.run_until_deadline(RelaySettings(retry=RetryPolicy(max_attempts=1)))
+    traffic.run_until_deadline(RelaySettings(retry=RetryPolicy(base=1, cap=60, max_attempts=1)))
     assert event in traffic.arrived
 
 

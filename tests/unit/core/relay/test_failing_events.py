@@ -92,7 +92,7 @@ class Simulation:
             lease=LEASE,
             batch=self.random.choice([7, 100, 2_000]),
             keep_order=self.random.choice([True, False]),
-            retry=RetryPolicy(max_attempts=max_attempts),
+            retry=RetryPolicy(base=1, cap=60, max_attempts=max_attempts),
         )
         store = MemoryStore(self.outbox, lease=LEASE)
         run_state = RunState(settings, self.clock)
