@@ -27,6 +27,21 @@ MODULES = {
     "testing": "pillarbox.testing",
 }
 ERROR_OPTIONS = ("inherited_members: false", "merge_init_into_class: false", "show_bases: true")
+NAME_OPTIONS = ("heading_level: 3", "show_root_full_path: false", "show_root_heading: true")
+
+# The sections of the page for `pillarbox`, with the most used names first. Any other name goes into a last section.
+NAMES_BY_USE = {
+    "Start here": "Pillarbox event_type Received",
+    "Add events": "Event Queued CancelResult Topic Exchange Destination after_commit backfill BackfillProgress",
+    "Handle events": "Consumer ConsumerSettings Resource HandlerCall separate_transaction",
+    "Handle failures": "FailurePolicy RetryPolicy FailedEvent dead_letters_for PillarboxError PillarboxWarning",
+    "Set up the database": "install tables include_object sqlite_engine use_explicit_begin",
+    "Change and encode payloads": "upcaster AvroCodec ProtobufCodec SchemaRegistry Codec",
+    "Receive from other systems": "WebhookReceiver Webhook ForeignMessage ParsedMessage Inbox AsyncInbox",
+    "Run and observe": "RelaySettings RunningConsumer Health ConsumerStats RelayStats is_background_work",
+    "Work without the `Pillarbox` object": "Outbox AsyncOutbox relay_for Relay",
+}
+SOURCE_HINT = "Each name links to the file that has its docstring. `make docs-serve` shows the docstrings as a website."
 
 Definition = ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
 
@@ -35,14 +50,35 @@ def generate(module: str) -> Iterator[str]:
     """Yield the links to the source, and the `:::` directives that mkdocstrings replaces with the docstrings."""
     names = _read_public_names(module)
     yield f"# `{module}`"
-    yield CLONE_ONLY_BEGIN
-    yield "Each name links to the file that has its docstring. `make docs-serve` shows the docstrings as a website."
-    yield "\n".join(_list_item(module, name) for name in names)
-    yield CLONE_ONLY_END
+    if module == "pillarbox":
+        yield from _generate_by_use(module, names)
+        return
+
+    yield from (CLONE_ONLY_BEGIN, SOURCE_HINT, _list_names(module, names), CLONE_ONLY_END)
     yield _directive(module, ERROR_OPTIONS if module == "pillarbox.errors" else ())
     for name in names:
         if isinstance(_find_definition(module, name)[1], ast.Module):
             yield _directive(f"{module}.{name}", ("show_root_heading: true",))
+
+
+def _generate_by_use(module: str, names: list[str]) -> Iterator[str]:
+    sections = {title: listed.split() for title, listed in NAMES_BY_USE.items()}
+    placed = {name for section in sections.values() for name in section}
+    others = [name for name in names if name not in placed]
+    if others:
+        sections["Other names"] = others
+
+    yield from (CLONE_ONLY_BEGIN, SOURCE_HINT, CLONE_ONLY_END)
+    yield _directive(module, ("members: false",))
+    for title, section in sections.items():
+        yield f"## {title}"
+        yield from (CLONE_ONLY_BEGIN, _list_names(module, section), CLONE_ONLY_END)
+        for name in section:
+            yield _directive(f"{module}.{name}", NAME_OPTIONS)
+
+
+def _list_names(module: str, names: list[str]) -> str:
+    return "\n".join(_list_item(module, name) for name in names)
 
 
 def _directive(module: str, options: tuple[str, ...]) -> str:

@@ -7,6 +7,7 @@ import pytest
 import yaml
 from pydantic import BaseModel
 
+import pillarbox
 from docs_build.docstrings import fence_examples, link_references
 from docs_build.markers import GENERATED_MARK
 from docs_build.paths import DOCS
@@ -54,6 +55,12 @@ def test_the_generated_pages_use_no_syntax_that_only_the_site_understands() -> N
 def test_an_api_page_links_to_the_file_that_defines_each_name() -> None:
     assert "[`Event`](../../../src/pillarbox/events/event.py): " in generate("api/pillarbox")
     assert "[`outbox`](../../../src/pillarbox/frameworks/django/outbox.py): " in generate("api/django")
+
+
+def test_the_main_api_page_starts_with_pillarbox_and_lists_each_public_name_once() -> None:
+    listed = re.findall(r"^::: pillarbox\.(\w+)", generate("api/pillarbox"), re.MULTILINE)
+    assert listed[0] == "Pillarbox"
+    assert sorted(listed) == sorted(pillarbox.__all__)
 
 
 def test_every_command_option_and_exit_code_is_described() -> None:
