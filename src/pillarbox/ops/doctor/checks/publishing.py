@@ -225,7 +225,9 @@ def fencing(context: CheckContext) -> Iterator[Evidence]:
 def retry_policy(context: CheckContext) -> Iterator[Evidence]:
     """Check the `relay.retry` settings of this process, which are assumed to be the same as those of the relays."""
     policy = context.config.relay.retry
-    assert policy.cap and policy.max_attempts  # RelaySettings has filled them in.
+    assert policy.cap is not None  # RelaySettings fills in its defaults.
+    assert policy.max_attempts is not None
+
     yield built_in(f"configured backoff: {policy.base:g} to {policy.cap:g} s, with {policy.max_attempts:,} attempts")
 
     if not policy.jitter:
