@@ -40,7 +40,7 @@ def require_usable_topics(broker: ResolvedBroker, names: Collection[str]) -> Non
         topics = TopicCache(clients)
         for name in names:
             try:
-                failure = topics.fetch_state(name, _TIMEOUT).rejection or topics.check_durability(name)
+                failure = topics.fetch_state(name, _TIMEOUT).rejection or topics.check_durability(name, _TIMEOUT)
             except KafkaException as error:
                 failure = Unavailable(f"Kafka at {url.redacted} does not answer: {clients.reason(error)}")
 
