@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 from sqlalchemy import create_engine, inspect
@@ -78,6 +79,26 @@ def test_no_error_text_outlives_the_erasure_of_a_pruned_event(inline: Inline, da
     assert set(tables_with(database_url, BOB)) == with_bob >= {"pillarbox_inbox_effect", "pillarbox_inbox_parked"}
 
 
+def look_up(shop: Shop, event_id: str, address: str, user: int = 7) -> None:
+    """Store the address as the result of an effect."""
+    engine = create_engine(shop.database)
+    event = SimpleNamespace(id=event_id, aggregate=("user", str(user)))
+    Effects("mail", engine).call(event, "look up", lambda key: address)
+    engine.dispose()
+
+
+@on_every_database
+def test_the_results_of_effects_are_erased_after_their_event_was_pruned(inline: Inline, database_url: str) -> None:
+    shop = Shop.create(database_url, "database")
+    look_up(shop, "pruned-1", ANN)
+    look_up(shop, "pruned-2", BOB, user=8)
+
+    assert inline.run("erase", "user", "7", "--yes", "--json", env=shop.env).json["effects"] == 1
+
+    assert [*tables_with(database_url, ANN)] == []
+    assert [*tables_with(database_url, BOB)] == ["pillarbox_inbox_effect"]
+
+
 @on_every_database
 def test_error_texts_that_the_previous_release_has_stored_are_erased(inline: Inline, database_url: str) -> None:
     shop = Shop.create(database_url, "database")
@@ -130,7 +151,7 @@ def test_a_message_of_an_unknown_outbox_is_reported_and_erased_only_on_request(i
 
     result = inline.run("erase", "user", "7", "--yes", env=acme.env)
 
-    assert (result.code, "Not erased: 1 message" in result.out) == (1, True)
+    assert (result.code, "Not erased: 1 event" in result.out) == (1, True)
     assert ([*tables_with(log, ANN)], [*tables_with(log, BOB)]) == ([], ["pillarbox_broker_message"])
     assert inline.run("erase", "user", "7", "--yes", "--include-unknown", env=acme.env).code == 0
     assert [*tables_with(log, BOB)] == []
@@ -148,3 +169,23 @@ def test_another_tenant_keeps_its_dead_letter_in_a_shared_inbox(inline: Inline, 
 
     assert [*tables_with(sqlite_url, ANN)] == []
     assert "pillarbox_inbox_parked" in tables_with(sqlite_url, BOB)
+
+
+def test_in_a_shared_inbox_the_effects_of_a_pruned_event_are_erased_only_on_request(
+    inline: Inline, sqlite_url: str
+) -> None:
+    settings = 'broker = "database"\n'
+    for name in ("acme", "globex"):
+        shop = Shop.create(sqlite_url, "", f"{name}_")
+        settings += f'[outboxes.{name}]\ndatabase = "{sqlite_url}"\ntable_prefix = "{name}_"\n'
+    (inline.folder / "pillarbox.toml").write_text(settings)
+    look_up(shop, publish(shop, "another address"), BOB)
+    look_up(shop, "pruned", ANN)
+    erase = ("erase", "user", "7", "--outbox", "acme", "--yes", "--json")
+
+    refused = inline.run(*erase)
+    assert (refused.code, refused.json["unknown"], refused.json["effects"]) == (1, 1, 0)
+
+    assert inline.run(*erase, "--include-unknown").code == 0
+    assert [*tables_with(sqlite_url, ANN)] == []
+    assert [*tables_with(sqlite_url, BOB)] == ["pillarbox_inbox_effect"]
