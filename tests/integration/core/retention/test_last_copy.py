@@ -252,13 +252,28 @@ def test_the_privileges_of_a_relay_are_enough_to_wait_and_to_prune(shop: Shop, m
         assert shop.prune(PILLARBOX_DATABASE=url) == 21
 
 
-def test_a_broker_that_does_not_answer_neither_ends_a_wait_nor_stops_pruning(remote_shop: Shop) -> None:
+@pytest.mark.parametrize("is_configured", [True, False], ids=["unreachable", "not-configured"])
+def test_a_pruner_that_can_see_no_consumer_waits_until_it_can(remote_shop: Shop, is_configured: bool) -> None:
+    shop = remote_shop
+    blind = {"PILLARBOX_BROKER": f"redis://127.0.0.1:{free_port()}" if is_configured else ""}
+    stop_consumer_for_eight_days(shop)
+
+    assert shop.prune(**blind) == 0
+    assert shop.list_growth_findings() == ["Pruning waits, because it cannot see any consumer"]
+
+    shop.consume(21)
+    assert (shop.prune(), shop.list_growth_findings()) == (21, [])
+
+
+def test_without_the_broker_pruning_continues_once_all_consumers_are_retired(remote_shop: Shop) -> None:
     shop = remote_shop
     unreachable = {"PILLARBOX_BROKER": f"redis://127.0.0.1:{free_port()}"}
     stop_consumer_for_eight_days(shop)
-    assert (shop.prune(), shop.prune(**unreachable)) == (0, 0)
+    assert shop.prune() == 0
 
-    assert shop.run("retire", shop.name, "--reason", "removed", **unreachable).code == 0
+    for name in (shop.name, "unknown consumers"):
+        assert shop.prune(**unreachable) == 0
+        assert shop.run("retire", name, "--reason", "removed", **unreachable).code == 0
     assert shop.prune(**unreachable) == 21
 
 

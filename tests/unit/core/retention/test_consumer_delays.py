@@ -55,6 +55,14 @@ def test_a_subscription_that_was_removed_while_it_was_read_is_forgotten() -> Non
     assert measure_daily(lag(5, members=1), Evidence()) == 0
 
 
+def test_a_consumer_that_the_broker_hides_counts_as_stopped_unless_it_has_a_heartbeat() -> None:
+    other = Evidence(beats=[Heartbeat("mail", "host", 0.0, Report())], broker_problem="denied")
+    own = beat()._replace(broker_problem="denied")
+
+    assert measure_daily(lag(0, members=1), *[other] * 10) == 10
+    assert measure_daily(lag(0, members=1), *[own] * 10) == 0
+
+
 def test_a_source_that_the_consumer_has_replaced_is_forgotten() -> None:
     assert measure_daily(lag(5), lag(0, members=1, source="orders.v2")) == 0
 
