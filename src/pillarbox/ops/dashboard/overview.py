@@ -10,7 +10,8 @@ from typing import Final
 
 from pillarbox.ops.dashboard.consumers import InboxFacts
 from pillarbox.ops.queries.consumer_health import ConsumerFacts
-from pillarbox.ops.queries.snapshot import Facts, Finding
+from pillarbox.ops.queries.findings import Finding
+from pillarbox.ops.queries.snapshot import Facts
 from pillarbox.ops.status.causes import CAUSES
 from pillarbox.ops.status.monitor import Status
 

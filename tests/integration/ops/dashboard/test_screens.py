@@ -18,7 +18,8 @@ from pillarbox.db.queries.backlog import MinuteStats
 from pillarbox.ops.dashboard import Dashboard, User, overview
 from pillarbox.ops.dashboard.cache import CachedQuery, QueryCache
 from pillarbox.ops.dashboard.translation import Translator
-from pillarbox.ops.queries.snapshot import Backlog, Facts, Finding
+from pillarbox.ops.queries.findings import Finding
+from pillarbox.ops.queries.snapshot import Backlog, Facts
 from pillarbox.ops.status.monitor import Status
 from services.waiting import wait_until
 from tests.support.cli.incidents import APPLICATION, until

@@ -21,7 +21,7 @@ from pillarbox.db.queries import backlog, incidents, orphans
 from pillarbox.db.queries.backlog import OTHER_DESTINATIONS
 from pillarbox.db.queries.event_rows import delete_events
 from pillarbox.errors import ConfigError, DatabaseUnavailableError
-from pillarbox.ops.queries.snapshot import Finding
+from pillarbox.ops.queries.findings import Finding
 from pillarbox.ops.status import locks
 from pillarbox.ops.status.monitor import MONITOR_TIMEOUTS, Monitor, acknowledge
 from pillarbox.support.config.retry import RetryPolicy

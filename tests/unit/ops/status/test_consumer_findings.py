@@ -10,7 +10,8 @@ from pillarbox.brokers import Subscription
 from pillarbox.core.inbox.heartbeats import Heartbeat, Minute, Report, RunningHandler
 from pillarbox.ops.dashboard.pipeline import build_pipeline
 from pillarbox.ops.queries.consumer_health import ParkedFacts, ParkedGroup, combine
-from pillarbox.ops.queries.snapshot import Facts, Finding
+from pillarbox.ops.queries.findings import Finding
+from pillarbox.ops.queries.snapshot import Facts
 from pillarbox.ops.status.coverage import list_not_checked
 from pillarbox.ops.status.diagnose.consumers import check_consumer_health
 from pillarbox.ops.status.monitor import Status

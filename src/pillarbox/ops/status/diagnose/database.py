@@ -9,7 +9,8 @@ from typing import Final
 
 from pillarbox.errors import AccessDeniedError, SchemaMismatchError, StatementRejectedError, TablesMissingError
 from pillarbox.ops.queries.consumer_health import GRACE_SECONDS
-from pillarbox.ops.queries.snapshot import Facts, Finding, Severity
+from pillarbox.ops.queries.findings import Finding, Severity
+from pillarbox.ops.queries.snapshot import Facts
 from pillarbox.ops.status.diagnose.consumers import CRITICAL_SECONDS
 from pillarbox.support.text.i18n import gettext
 from pillarbox.support.text.wording import shell_quote
