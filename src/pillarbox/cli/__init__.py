@@ -28,7 +28,7 @@ def main(
     from pillarbox.cli.logs import restore_logging
     from pillarbox.cli.output import discard_stdout, is_disk_full_on_stdout, prepare_streams
     from pillarbox.errors import PillarboxError
-    from pillarbox.support.text.wording import OPTIONS, PROGRAM
+    from pillarbox.support.text.commands import OPTIONS, PROGRAM
 
     arguments = list(sys.argv[1:] if arguments is None else arguments)
     prepare_streams()

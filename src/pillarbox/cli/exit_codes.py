@@ -7,8 +7,8 @@ from typing import Final
 
 from pillarbox import errors
 from pillarbox.cli.output import print_json, print_lines, wrap
+from pillarbox.support.text.commands import adapt_commands
 from pillarbox.support.text.logs import get_logger
-from pillarbox.support.text.wording import adapt_commands
 
 
 class ExitCode(IntEnum):

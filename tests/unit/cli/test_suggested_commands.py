@@ -10,7 +10,7 @@ from typer.main import get_command
 
 from pillarbox.cli import main
 from pillarbox.cli.app import make_app
-from pillarbox.support.text.wording import OPTIONS, adapt_commands
+from pillarbox.support.text.commands import OPTIONS, adapt_commands
 
 SELECTING = ("--config", "--database", "--outbox", "--table-prefix")
 

@@ -18,9 +18,9 @@ from pillarbox.cli.command import CommandContext, Result, command
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import option
 from pillarbox.cli.output import console
+from pillarbox.support.text.commands import shell_quote
 from pillarbox.support.text.masking import mask_text, mask_whole_url
 from pillarbox.support.text.times import parse_duration
-from pillarbox.support.text.wording import shell_quote
 from pillarbox_lab.cli.options import KafkaAddressMap, LabDatabase
 from pillarbox_lab.signals import TERMINATION_SIGNALS
 

@@ -15,9 +15,9 @@ from contextlib import contextmanager
 from importlib.util import find_spec
 
 from pillarbox.errors import MissingDependencyError
+from pillarbox.support.text.commands import shell_quote
 from pillarbox.support.text.i18n import gettext
 from pillarbox.support.text.masking import mask_whole_url
-from pillarbox.support.text.wording import shell_quote
 from pillarbox.wiring.databases import dialect_name
 from pillarbox_lab.clients import broker_name, client_module
 from pillarbox_lab.consumers import CONSUMER_STRATEGIES

@@ -15,7 +15,7 @@ from pillarbox.brokers.nats.connection import Connection, connect
 from pillarbox.brokers.nats.errors import CLIENT_ERRORS, MAX_ACK_PENDING_TOO_HIGH, OTHER_DOMAIN_FIX, describe_error
 from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox.errors import AccessDeniedError, BrokerError, BrokerUnavailableError, InvalidConsumerError
-from pillarbox.support.text.wording import shell_quote
+from pillarbox.support.text.commands import shell_quote
 
 T = TypeVar("T")
 

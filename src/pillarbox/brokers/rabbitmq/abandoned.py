@@ -11,7 +11,7 @@ from pillarbox.brokers.rabbitmq.management_api import ManagementApi
 from pillarbox.brokers.rabbitmq.subscriptions import count_queues
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.errors import PillarboxError
-from pillarbox.support.text.wording import shell_quote
+from pillarbox.support.text.commands import shell_quote
 
 _TIMEOUT_SECONDS: Final = 10.0
 

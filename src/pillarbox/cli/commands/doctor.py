@@ -15,8 +15,8 @@ from pillarbox.cli.options import option, positive_seconds
 from pillarbox.cli.outboxes import combine, map_outboxes, without_errors
 from pillarbox.cli.output import console, wrap
 from pillarbox.errors import PillarboxError
+from pillarbox.support.text.commands import adapt_commands
 from pillarbox.support.text.masking import printable
-from pillarbox.support.text.wording import adapt_commands
 
 if TYPE_CHECKING:
     from rich.text import Text

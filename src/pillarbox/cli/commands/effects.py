@@ -15,7 +15,7 @@ from pillarbox.cli.options import By, Limit, Reason, option
 from pillarbox.cli.outboxes import combine, map_outboxes
 from pillarbox.cli.output import table
 from pillarbox.errors import EffectNotFoundError, PillarboxError
-from pillarbox.support.text.wording import adapt_commands, quote_arguments, shell_quote
+from pillarbox.support.text.commands import adapt_commands, quote_arguments, shell_quote
 
 if TYPE_CHECKING:
     from pillarbox.ops.repair.effects import EffectDetails

@@ -11,7 +11,8 @@ from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, comman
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import By, Inboxes, Reason, option
 from pillarbox.cli.output import wrap
-from pillarbox.support.text.wording import adapt_commands, counted
+from pillarbox.support.text.commands import adapt_commands
+from pillarbox.support.text.wording import counted
 
 _HANDLERS_HELP = "The handlers as MODULE.FUNCTION, or as OLD=NEW if that name changes. Defaults to all."
 

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Final
 
 from pillarbox.cli.commands.trace import render_gaps
 from pillarbox.cli.output import wrap
-from pillarbox.support.text.wording import adapt_commands, counted, quote_arguments, shell_quote
+from pillarbox.support.text.commands import adapt_commands, quote_arguments, shell_quote
+from pillarbox.support.text.wording import counted
 
 if TYPE_CHECKING:
     from pillarbox.ops.search.reconcile import Report

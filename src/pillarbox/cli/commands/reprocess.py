@@ -12,7 +12,8 @@ from pillarbox.cli.commands.pause import ConsumerName
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import By, DryRun, Inboxes, Reason, Yes, option, parse_time, positive_seconds
 from pillarbox.cli.output import print_lines, wrap
-from pillarbox.support.text.wording import adapt_commands, counted, quote_arguments
+from pillarbox.support.text.commands import adapt_commands, quote_arguments
+from pillarbox.support.text.wording import counted
 
 if TYPE_CHECKING:
     from pillarbox.ops.repair.reprocess import Reprocessing

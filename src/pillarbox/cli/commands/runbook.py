@@ -11,7 +11,7 @@ import typer
 
 from pillarbox.cli.command import CommandContext, Result, command
 from pillarbox.cli.output import wrap
-from pillarbox.support.text.wording import adapt_commands
+from pillarbox.support.text.commands import adapt_commands
 
 _LIST_MARKER: Final = r"(?:- |\d+\. )"  # in Markdown
 

@@ -28,7 +28,7 @@ from pillarbox.errors import ConfigError, ObjectImportError
 from pillarbox.events.message import Message
 from pillarbox.support.config.import_path import import_object
 from pillarbox.support.config.models import RetentionConfig
-from pillarbox.support.text.wording import shell_quote
+from pillarbox.support.text.commands import shell_quote
 
 _EVENT_COLUMNS: Final = [column.name for column in outbox_event.c if column.name in outbox_archive.c]
 _DELIVERY_COLUMNS: Final = "event_id, destination_no, state, ended_at"

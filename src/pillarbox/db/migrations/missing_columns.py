@@ -15,7 +15,7 @@ from pillarbox.db.migrations.scripts import REVISION_TABLES, Part
 from pillarbox.db.naming import naming_of
 from pillarbox.db.schema import inbox_metadata, outbox_metadata
 from pillarbox.errors import SchemaMismatchError
-from pillarbox.support.text.wording import shell_quote
+from pillarbox.support.text.commands import shell_quote
 
 _METADATA: Final[Mapping[Part, MetaData]] = {"outbox": outbox_metadata, "inbox": inbox_metadata}
 

@@ -12,7 +12,7 @@ from pillarbox.db.inspection import find_schemas_outside_search_path
 from pillarbox.db.migrations.scripts import REVISION_TABLES, Part
 from pillarbox.db.naming import naming_of
 from pillarbox.errors import ConfigError
-from pillarbox.support.text.wording import shell_quote
+from pillarbox.support.text.commands import shell_quote
 
 
 def choose_schema(connection: Connection, part: Part, requested: str = "") -> str:

@@ -15,7 +15,7 @@ from pillarbox.ops.dashboard.site import Site
 from pillarbox.ops.status.monitor import Status
 from pillarbox.ops.status.outboxes import OutboxHealth, remove_duplicates, sort_worst_first
 from pillarbox.support.config import Config
-from pillarbox.support.text.wording import selecting_outbox
+from pillarbox.support.text.commands import selecting_outbox
 
 
 class OutboxList:

@@ -28,7 +28,7 @@ from pillarbox.ops.search.find import parse_event_id
 from pillarbox.ops.status.causes import CAUSES
 from pillarbox.ops.status.diagnose import runbook, runbooks
 from pillarbox.ops.status.diagnose.relays import format_ranges, is_unresponsive
-from pillarbox.support.text.wording import adapt_commands
+from pillarbox.support.text.commands import adapt_commands
 
 _CONTENT_TYPES: Final = {
     "css": "text/css; charset=utf-8",

@@ -10,8 +10,8 @@ from typing import Final
 from markupsafe import Markup, escape
 
 from pillarbox.ops.dashboard.redaction import make_printable
+from pillarbox.support.text.commands import adapt_commands
 from pillarbox.support.text.i18n import TranslatableText, load_catalog, translate
-from pillarbox.support.text.wording import adapt_commands
 
 _ACCEPTED_LANGUAGE: Final = re.compile(r"(?:^|,)\s*(en|zh)\b[\w-]*\s*(?:;\s*q=([01](?:\.[0-9]*)?))?", re.I)
 _PLACEHOLDER: Final = re.compile(r"\{(\w++)\}")

@@ -12,7 +12,7 @@ from sqlalchemy import URL, Connection
 from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.db.connections.tls import Tls
 from pillarbox.errors import ConfigError
-from pillarbox.support.text.wording import shell_quote
+from pillarbox.support.text.commands import shell_quote
 
 Offset = Mapping[str, Any]
 """A connector's position in the database's transaction log, in the form in which Kafka Connect stores it."""

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 
 from pillarbox.errors import IncompatibleDependencyError, MissingDependencyError
-from pillarbox.support.text.wording import shell_quote
+from pillarbox.support.text.commands import shell_quote
 
 
 @contextmanager

@@ -10,8 +10,8 @@ from unittest.mock import ANY
 
 import pytest
 
+from pillarbox.support.text.commands import adapt_commands, selecting_outbox, shell_quote
 from pillarbox.support.text.masking import mask_text, printable
-from pillarbox.support.text.wording import adapt_commands, selecting_outbox, shell_quote
 from tests.support.paths import ROOT
 
 NAMES = (

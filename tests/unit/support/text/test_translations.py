@@ -7,8 +7,8 @@ import pytest
 from babel.messages.catalog import Catalog, Message
 
 from pillarbox.ops.dashboard.translation import Translator
+from pillarbox.support.text.commands import selecting_outbox
 from pillarbox.support.text.i18n import gettext, ngettext
-from pillarbox.support.text.wording import selecting_outbox
 from tests.catalogs import CATALOGS, CatalogFile
 
 each_catalog = pytest.mark.parametrize("file", CATALOGS, ids=lambda file: file.sources.name)

@@ -17,7 +17,7 @@ from pillarbox.core.inbox.heartbeats import Heartbeat, Report
 from pillarbox.events.destination import is_task
 from pillarbox.ops.queries.consumer_health import is_running
 from pillarbox.ops.search.reconcile.scratch import Route
-from pillarbox.support.text.wording import shell_quote
+from pillarbox.support.text.commands import shell_quote
 
 _MAX_NAMES: Final = 10
 

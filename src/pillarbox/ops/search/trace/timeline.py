@@ -15,8 +15,8 @@ from pillarbox.ops.queries.inbox import IN_DOUBT_STATES, EffectRow
 from pillarbox.ops.queries.parked_health import ParkedRow
 from pillarbox.ops.queries.systems import format_consumer_options
 from pillarbox.ops.search.trace.collect import ConsumerRecord, OutboxRecord, Presence, TraceFacts
+from pillarbox.support.text.commands import quote_arguments, shell_quote
 from pillarbox.support.text.i18n import gettext
-from pillarbox.support.text.wording import quote_arguments, shell_quote
 
 StepOutcome = Literal["good", "bad", "open", "operator"]
 """The step succeeded ("good"), failed ("bad"), is unfinished ("open"), or was an operator's action ("operator")."""

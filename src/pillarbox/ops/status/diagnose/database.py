@@ -12,8 +12,8 @@ from pillarbox.ops.queries.consumer_health import GRACE_SECONDS
 from pillarbox.ops.queries.findings import Finding, Severity
 from pillarbox.ops.queries.snapshot import Facts
 from pillarbox.ops.status.diagnose.consumers import CRITICAL_SECONDS
+from pillarbox.support.text.commands import shell_quote
 from pillarbox.support.text.i18n import gettext
-from pillarbox.support.text.wording import shell_quote
 
 _ESSENTIAL_PARTS: Final = ("relays", "partitions", "backlog", "holds", "dead letters", "destinations")
 """Without one of these parts of the outbox, a status can miss a stopped relay, a stopped consumer or a failure."""

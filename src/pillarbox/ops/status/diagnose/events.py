@@ -10,8 +10,8 @@ from pillarbox.events.destination import is_task
 from pillarbox.ops.queries.findings import Finding
 from pillarbox.ops.queries.snapshot import LATE_SECONDS, Facts
 from pillarbox.ops.status.causes import CAUSES
+from pillarbox.support.text.commands import quote_arguments, shell_quote
 from pillarbox.support.text.i18n import gettext, ngettext
-from pillarbox.support.text.wording import quote_arguments, shell_quote
 
 MAX_FINDINGS_PER_CAUSE: Final = 5
 
