@@ -119,7 +119,7 @@ for handler, payload in [(pay, {}), (refund_order, {"slow": True}), (send_invoic
     handler(event)
 assert calls == ["/charges", "/refunds", "/invoices", "/charges", "/shipments", "/refunds"]
 """
-    run_after_page("guides/external-effects.md", script, tmp_path)
+    run_after_page("reference/effects.md", script, tmp_path)
 
 
 def test_the_flask_guide_reserves_its_order_once(tmp_path: Path) -> None:

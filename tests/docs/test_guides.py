@@ -3,6 +3,7 @@
 import inspect
 import re
 import shutil
+import sys
 from pathlib import Path
 
 import pytest
@@ -18,7 +19,8 @@ from pillarbox.brokers.redis import client as redis_client
 from pillarbox.brokers.redis.source import RedisSource
 from pillarbox.brokers.sqs import client as sqs_client
 from pillarbox.brokers.sqs.source import SqsSource
-from tests.support.docs.guides import GUIDES, run_python, write_files
+from tests.support.docs.guides import GUIDES, read_section, run_python, write_files
+from tests.support.docs.quickstart import Reader
 from tests.support.outbox.key_hashes import VECTORS
 from tests.support.paths import ROOT
 
@@ -45,6 +47,15 @@ def test_the_pytest_examples_pass(tmp_path: Path) -> None:
         write_files(guide, tmp_path)
     (tmp_path / "test_upcaster.py").write_text(UPCASTER_TEST)
     assert "5 passed" in run_python(tmp_path, "-m", "pytest", "-q")
+
+
+@pytest.mark.long
+def test_the_django_test_passes_in_the_project_of_the_quick_start(tmp_path: Path) -> None:
+    with Reader(tmp_path, Path(sys.executable).parent) as reader:
+        reader.follow((ROOT / "docs/getting-started/django.md").read_text(encoding="utf-8"))
+        reader.follow(read_section(GUIDES / "django.md", "Test without a broker"))
+
+    assert "Ran 1 test" in run_python(tmp_path, "manage.py", "test")
 
 
 OLD_PRODUCER_TEST = """
@@ -141,7 +152,7 @@ def test_the_broker_reference_lists_the_consumer_options(broker: str, source: ty
     assert options_in(broker, "consumer options") == {*keywords, *extra}
 
 
-def test_the_guide_for_other_languages_lists_the_test_vectors() -> None:
-    guide = (GUIDES / "other-producers.md").read_text(encoding="utf-8")
+def test_the_reference_lists_the_test_vectors_of_the_key_hash() -> None:
+    reference = (ROOT / "docs/reference/formats.md").read_text(encoding="utf-8")
     for key, key_hash, partition in VECTORS:
-        assert f"| {f'`{key}`' if key else '(empty)'} | {key_hash} | {partition} |" in guide
+        assert f"| {f'`{key}`' if key else '(empty)'} | {key_hash} | {partition} |" in reference

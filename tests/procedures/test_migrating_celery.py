@@ -9,7 +9,6 @@ from tests.support.frameworks.celery_project import CeleryProject
 from tests.support.frameworks.task_fixtures import redis as redis
 from tests.support.servers.redis_server import OwnRedis
 
-MIGRATION = "migrate-from-on-commit"
 RELAY = ("manage.py", "pillarbox", "relay")
 ORDERS_WITH_ONE_BILL = "(SELECT order_id FROM shop_bill GROUP BY order_id HAVING COUNT(*) = 1) AS once"
 
@@ -28,16 +27,17 @@ with transaction.atomic():
 
 
 def follow_migration_guide(project: CeleryProject) -> None:
-    project.copy_from_guide(MIGRATION, "mysite/settings.py")
+    """Deploy the files of the Celery guide in the order that docs/guides/migrate-from-on-commit.md gives."""
+    project.copy_from_guide("celery", "mysite/settings.py")
     project.manage("migrate", "--run-syncdb")
     with project.running(*RELAY):
         project.place_orders(5)  # These go directly to the broker.
-        project.copy_from_guide(MIGRATION, "mysite/celery.py")
+        project.copy_from_guide("celery", "mysite/celery.py")
         project.place_orders(3)  # These still use on_commit.
-        project.copy_from_guide(MIGRATION, "shop/orders.py")
+        project.copy_from_guide("celery", "shop/orders.py")
         project.place_orders(7)
 
-        project.copy_from_guide(MIGRATION, "shop/tasks.py")
+        project.copy_from_guide("celery", "shop/tasks.py")
         with project.worker():
             wait_until(lambda: project.count("pillarbox_receipt") == 10, 60)
             wait_until(lambda: project.count("shop_bill") >= 15, 60)
@@ -93,10 +93,11 @@ def test_the_celery_guide_passes_its_tests_and_recovers_tasks_that_redis_has_los
     project = CeleryProject(tmp_path, postgres_url, redis.url)
     for name in ("celery", "settings"):
         project.copy_from_guide("celery", f"mysite/{name}.py")
-    for name in ("tasks", "orders", "alerts", "base", "tests"):
+    for name in ("tasks", "orders", "tests"):
         project.copy_from_guide("celery", f"shop/{name}.py")
-    project.manage("shell", "-c", "import shop.alerts, shop.base")
-    assert "Ran 2 tests" in project.manage("test", "--keepdb")
+    project.copy_from_guide("../reference/celery", "shop/base.py")
+    project.manage("shell", "-c", "import shop.base")
+    assert "Ran 1 test" in project.manage("test", "--keepdb")
 
     project.place_orders(3)
     project.manage("pillarbox", "relay", "--until-empty")

@@ -1,4 +1,4 @@
-"""The SQL in docs/guides/other-producers.md computes the same key hashes as Python, and a relay publishes its rows."""
+"""The SQL in docs/reference/formats.md computes the same key hashes as Python, and a relay publishes its rows."""
 
 from uuid import uuid4
 
@@ -11,7 +11,7 @@ from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.docs.guides import sql_blocks
 from tests.support.outbox.key_hashes import VECTORS
 
-POSTGRESQL, MYSQL = sql_blocks("other-producers")
+POSTGRESQL, MYSQL = sql_blocks("../reference/formats")
 KEYS = [*(key for key, _, _ in VECTORS), *(f"order-{n}" for n in range(50)), None, None]
 
 

@@ -1,4 +1,4 @@
-"""Import the files of the payment guide."""
+"""Import the files of the payment guide and of its reference page."""
 
 import sys
 from collections.abc import Iterator
@@ -19,6 +19,7 @@ def import_payment_guide(
 ) -> Iterator[dict[str, ModuleType]]:
     """Yield the modules `models`, `shop`, `billing` and `checkout`, after creating their tables."""
     write_files("external-effects", folder)
+    write_files("../reference/effects", folder)
     (folder / "shop.py").write_text(Path(__file__).with_name("payment_shop.py").read_text())
     if slow_form:
         before, _, rest = (folder / "billing.py").read_text().partition('@billing.on("payment.requested")')

@@ -1,6 +1,6 @@
 """Keys with their expected hashes and partitions, which every writer must reproduce."""
 
-VECTORS = [  # (key, hash, partition out of 16); docs/guides/other-producers.md lists the same values
+VECTORS = [  # (key, hash, partition out of 16); docs/reference/formats.md lists the same values
     ("", 1_025_426_827_051_516_353, 1),
     ("1", 484_254_776_263_135_182, 14),
     ("order-7", 1_006_782_665_958_802_211, 3),

@@ -4,6 +4,7 @@ import asyncio
 import gc
 import json
 import os
+import re
 import subprocess
 import sys
 import weakref
@@ -504,7 +505,7 @@ runpy.run_path("recipe.py", run_name="recipe")
 def test_a_recipe_commits_or_rolls_back_both_rows(name: str, table: str, database: Engine, tmp_path: Path) -> None:
     write_files("plain-drivers", tmp_path)
     recipe = (tmp_path / f"with_{name}.py").rename(tmp_path / "recipe.py")
-    (tmp_path / "failing.py").write_text(recipe.read_text().replace('to="orders")', 'to="orders"); 1 / 0'))
+    (tmp_path / "failing.py").write_text(re.sub(r"outbox\.add.*", r"\g<0>; 1 / 0", recipe.read_text()))
     environment = os.environ | {"DATABASE_URL": dsn_of(url_of(database))}
     query(database, f"DROP TABLE IF EXISTS {table}")
     subprocess.run([sys.executable, "-c", RUN_BOTH_SCRIPTS], cwd=tmp_path, env=environment, timeout=100, check=True)
