@@ -6,16 +6,20 @@ from contextlib import closing
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine, NullPool, create_engine
+from sqlalchemy import Engine, NullPool, create_engine, text
 from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.orm import Session
 
-from pillarbox.core.consumer.transactions import connection_pool, inbox_connection
+from pillarbox import Received
+from pillarbox.core.consumer.consumer import runtime_of
+from pillarbox.core.consumer.transactions import connection_pool, inbox_connection, silent_connections
 from pillarbox.core.consumer.transactions.connection_pool import Borrower, ConnectionPool, OpenConnection
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
 from pillarbox.db.connections.consumer_engine import is_async_url
 from pillarbox.db.connections.network_timeouts import disconnect_after
-from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, write_effect
+from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
 from pillarbox_lab.proxy import FaultProxy
+from services.access import unique
 from services.waiting import wait_until
 from tests.support.brokers.memory import InMemory
 from tests.support.consumer.any_driver import Service
@@ -102,3 +106,61 @@ def test_one_failed_ping_replaces_all_free_connections(
 
         assert len(pinged) == 1
         assert [each.connection.closed for each in opened] == [True, True, True, False]
+
+
+@pytest.mark.parametrize(
+    ("direct", "step"), [("postgres", "statement"), ("postgres", "commit"), ("mysql", "statement")], indirect=["direct"]
+)
+def test_a_consumer_is_not_ready_while_a_handler_waits_on_a_silent_connection(
+    direct: Engine, step: str, proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(silent_connections, "SILENT_AFTER_SECONDS", 0.2)
+    if direct.name == "mysql":  # There, the statements of other tests that use this server would count.
+        monkeypatch.setattr(silent_connections, "_has_slow_statement", lambda _: False)
+    harness = ConsumerHarness(InMemory(), direct)
+    consumer = harness.consumer(database=create_engine(direct.url.set(port=proxy.port)))
+    monkeypatch.setattr(runtime_of(consumer), "database_for_probe", lambda: direct.url)  # as after a reconnect
+    must_go_silent = [True]
+
+    @consumer.on("thing.happened")
+    def handle(event: Received[Thing], session: Session) -> None:
+        if step == "commit":
+            write_effect(session, event.id)
+        if must_go_silent:
+            proxy.half_open()
+            must_go_silent.clear()
+        if step == "statement":
+            write_effect(session, event.id)
+
+    with consumer.start():
+        harness.send(harness.message(1))
+        try:
+            wait_until(lambda: "does not answer" in str(consumer.health().errors))
+            assert not consumer.health().ready
+        finally:
+            proxy.cut()
+            proxy.heal()
+
+        wait_until(lambda: consumer.stats.applied == 1 and consumer.health().ready)
+
+
+@pytest.mark.parametrize("direct", ["postgres", "mysql"], indirect=True)
+def test_a_slow_statement_is_not_taken_for_a_silent_connection(direct: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(silent_connections, "SILENT_AFTER_SECONDS", 0.4)
+    answers = list[bool]()
+    ask = silent_connections._has_slow_statement
+    monkeypatch.setattr(silent_connections, "_has_slow_statement", lambda c: answers.append(ask(c)) or answers[-1])
+    harness = ConsumerHarness(InMemory(), direct)
+    consumer = harness.consumer()
+    name = unique("lock")
+    lock = f"SELECT GET_LOCK('{name}', 60)" if direct.name == "mysql" else "SELECT pg_advisory_xact_lock(1)"
+
+    @consumer.on("thing.happened")
+    def handle(event: Received[Thing], session: Session) -> None:
+        session.execute(text(lock))
+
+    with consumer.start(), create_engine(direct.url, poolclass=NullPool).connect() as blocker:
+        blocker.execute(text(lock))
+        harness.send(harness.message(1))
+        wait_until(lambda: answers.count(True) >= 2)
+        assert consumer.health().ready
