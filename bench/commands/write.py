@@ -37,7 +37,7 @@ from bench import machine
 from bench.network_delay import delayed
 from bench.servers import DATABASES, find_server, fresh_database, install_tables
 from pillarbox import Outbox
-from pillarbox.db.connections.engines import sqlite_engine
+from pillarbox.db.connections.sqlite import sqlite_engine
 from pillarbox.db.raw_sql import with_paramstyle
 from pillarbox.events.event import Event
 

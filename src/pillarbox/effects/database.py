@@ -20,8 +20,9 @@ from pillarbox.db.application.borrowing import is_borrowing
 from pillarbox.db.application.database_argument import ApplicationDatabase, call_if_function, database_of
 from pillarbox.db.application.outer_transactions import OuterTransaction, find_outer_transaction
 from pillarbox.db.connections.credentials import Database, url_of
-from pillarbox.db.connections.engines import create_own_engine, is_in_memory
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.sharing import database_key
+from pillarbox.db.connections.sqlite import is_in_memory
 from pillarbox.db.connections.transactions import MAX_TRIES, Transactions
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.errors import parse_url

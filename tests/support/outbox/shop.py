@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from sqlalchemy.pool import NullPool
 
-from pillarbox.db.connections.engines import sqlite_engine, use_explicit_begin
+from pillarbox.db.connections.sqlite import sqlite_engine, use_explicit_begin
 from pillarbox.db.migrations.install import install
 from pillarbox.events.event import Event
 

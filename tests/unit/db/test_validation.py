@@ -3,7 +3,8 @@
 import pytest
 
 from pillarbox.core.relay.sql.store import SqlStore
-from pillarbox.db.connections.engines import create_own_engine, sqlite_engine
+from pillarbox.db.connections.engines import create_own_engine
+from pillarbox.db.connections.sqlite import sqlite_engine
 from pillarbox.db.inspection import capabilities_for
 from pillarbox.errors import ConfigError, InvalidUrlError
 

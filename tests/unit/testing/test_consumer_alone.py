@@ -10,7 +10,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from sqlalchemy.orm import Session, sessionmaker
 
 from pillarbox import Consumer, Event, Outbox, Received, event_type, install, sqlite_engine
-from pillarbox.db.connections.engines import use_explicit_begin
+from pillarbox.db.connections.sqlite import use_explicit_begin
 from pillarbox.errors import DeserializationError, InvalidEventError, NoDestinationError, UnknownEventTypeError
 
 EVENT_ID = "0193a5c2-7b1e-7cde-8f00-0123456789ab"

@@ -29,7 +29,7 @@ from pillarbox import (
     install,
     sqlite_engine,
 )
-from pillarbox.db.connections.engines import use_explicit_begin
+from pillarbox.db.connections.sqlite import use_explicit_begin
 from pillarbox.errors import DeserializationError, TablesMissingError
 from pillarbox.testing.recorder import OutboxRecorder
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from sqlalchemy import Engine, create_engine
 
-from pillarbox.db.connections.engines import sqlite_engine
+from pillarbox.db.connections.sqlite import sqlite_engine
 from pillarbox.db.connections.tls import enforce_tls
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Destination, Topic

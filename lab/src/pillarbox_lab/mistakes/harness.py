@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox.core.consumer import FailurePolicy, Received
 from pillarbox.core.relay import RelaySettings
-from pillarbox.db.connections.engines import sqlite_engine
+from pillarbox.db.connections.sqlite import sqlite_engine
 from pillarbox.db.schema import inbox_parked
 from pillarbox.support.config import Config
 from pillarbox.support.config.retry import RetryPolicy

@@ -17,7 +17,7 @@ from sqlalchemy import Connection, Pool, event
 from sqlalchemy.exc import DisconnectionError
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
-from pillarbox.db.connections.engines import is_in_memory
+from pillarbox.db.connections.sqlite import is_in_memory
 from pillarbox.db.dialects import SQLITE
 from pillarbox.db.drivers.private_sqlalchemy import get_pool_entry
 from pillarbox.errors import UsedAfterForkError

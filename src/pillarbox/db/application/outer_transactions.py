@@ -14,7 +14,7 @@ from sqlalchemy.util import greenlet_spawn
 
 from pillarbox.db.application.sessions import same_engine, sync_engine
 from pillarbox.db.connections.credentials import Database, url_of
-from pillarbox.db.connections.engines import is_in_memory
+from pillarbox.db.connections.sqlite import is_in_memory
 from pillarbox.errors import ConfigError
 
 T = TypeVar("T")

@@ -15,8 +15,9 @@ from sqlalchemy.exc import ArgumentError
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 from pillarbox.db.connections.credentials import SYNC_EQUIVALENTS, Database, url_of
-from pillarbox.db.connections.engines import sqlite_engine, use_explicit_begin, with_default_driver
+from pillarbox.db.connections.drivers import with_default_driver
 from pillarbox.db.connections.pooler import support_poolers
+from pillarbox.db.connections.sqlite import sqlite_engine, use_explicit_begin
 from pillarbox.db.connections.tls import enforce_tls
 from pillarbox.db.errors import translate_error
 

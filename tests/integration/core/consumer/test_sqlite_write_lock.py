@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from pillarbox import Received, RetryPolicy, install
-from pillarbox.db.connections.engines import sqlite_engine
+from pillarbox.db.connections.sqlite import sqlite_engine
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing
 from tests.support.brokers.memory import InMemory
 

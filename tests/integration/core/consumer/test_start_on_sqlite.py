@@ -7,7 +7,7 @@ from pathlib import Path
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received, install
-from pillarbox.db.connections.engines import sqlite_engine
+from pillarbox.db.connections.sqlite import sqlite_engine
 
 
 def test_a_consumer_starts_while_another_process_has_the_only_write_lock(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from sqlalchemy.orm.exc import FlushError
 
 from pillarbox.core.inbox.deferred_commit import DeferredCommit
 from pillarbox.core.inbox.transaction_guard import TransactionGuard
-from pillarbox.db.connections.engines import sqlite_engine
+from pillarbox.db.connections.sqlite import sqlite_engine
 from pillarbox.errors import HandlerEndedTransactionError
 from pillarbox_lab.conformance.consumer_harness import effect, write_effect
 from tests.support.consumer.notes import Note

@@ -12,7 +12,7 @@ from sqlalchemy import Engine, create_engine, inspect, text
 from sqlalchemy.event import listens_for
 
 from pillarbox import Outbox
-from pillarbox.db.connections.engines import sqlite_engine
+from pillarbox.db.connections.sqlite import sqlite_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.db.migrations.metadata import include_object
 from pillarbox.db.migrations.offline import ddl

@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import AsyncOutbox, Outbox
 from pillarbox.core.outbox.sql.insert import Row, build_row, insert_with
-from pillarbox.db.connections.engines import sqlite_engine
+from pillarbox.db.connections.sqlite import sqlite_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import EngineMismatchError, InvalidEventError, NoDestinationError, UndeclaredEventTypeError
 from pillarbox.events.destination import Exchange
