@@ -16,7 +16,7 @@ from sqlalchemy import create_engine, make_url
 from pillarbox import install, relay_for
 from pillarbox.brokers.tasks.discovery import load_applications
 from pillarbox.brokers.tasks.publisher import TaskPublisher
-from pillarbox.db.errors import parse_url
+from pillarbox.db.urls import parse_url
 from pillarbox.errors import InvalidUrlError, PillarboxError
 from pillarbox.frameworks.celery import delay
 from pillarbox.support.config import Config

@@ -25,7 +25,7 @@ from pillarbox.db.connections.sharing import database_key
 from pillarbox.db.connections.sqlite import is_in_memory
 from pillarbox.db.connections.transactions import MAX_TRIES, Transactions
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.errors import parse_url
+from pillarbox.db.urls import parse_url
 from pillarbox.errors import ConfigError, DatabaseBusyError
 from pillarbox.support import test_mode
 from pillarbox.support.handler_scope import separate_transaction

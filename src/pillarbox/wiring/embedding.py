@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from pillarbox.db.application.borrowing import is_borrowing
 from pillarbox.db.connections.credentials import Database, url_of
-from pillarbox.db.errors import mask_database_url
+from pillarbox.db.urls import mask_database_url
 from pillarbox.support import test_mode
 from pillarbox.support.config import Config
 from pillarbox.support.text.logs import get_logger

@@ -14,7 +14,7 @@ from sqlalchemy.exc import DBAPIError, OperationalError
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.db.connections.sqlite import sqlite_engine, use_explicit_begin
-from pillarbox.db.errors import translate_error
+from pillarbox.db.error_translation import translate_error
 from pillarbox.db.inspection import check_schema
 from pillarbox.errors import (
     AccessDeniedError,

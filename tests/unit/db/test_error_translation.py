@@ -7,7 +7,9 @@ import pymysql
 import pytest
 from sqlalchemy import exc
 
-from pillarbox.db.errors import ErrorKind, classify_error, mask_database_url, translate_error
+from pillarbox.db.error_translation import translate_error
+from pillarbox.db.errors import ErrorKind, classify_error
+from pillarbox.db.urls import mask_database_url
 from pillarbox.errors import (
     AccessDeniedError,
     DatabaseBusyError,

@@ -8,7 +8,7 @@ def check_database(url: str) -> str:
     from sqlalchemy.exc import SQLAlchemyError
 
     from pillarbox.db.connections.engines import create_own_engine
-    from pillarbox.db.errors import translate_error
+    from pillarbox.db.error_translation import translate_error
 
     engine = create_own_engine(url)
     try:

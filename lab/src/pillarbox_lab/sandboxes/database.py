@@ -20,10 +20,12 @@ from sqlalchemy.engine import URL
 from pillarbox.db.application.transaction_state import is_autocommit
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.execution_options import BEGIN_OPTION
-from pillarbox.db.errors import ErrorKind, classify_error, parse_url, translate_error
+from pillarbox.db.error_translation import translate_error
+from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.inspection import detect_capabilities
 from pillarbox.db.migrations.install import install
 from pillarbox.db.schema import inbox_parked
+from pillarbox.db.urls import parse_url
 from pillarbox.errors import InvalidUrlError
 from pillarbox.ops.queries.facts import count_deliveries
 from pillarbox_lab.alarms import (

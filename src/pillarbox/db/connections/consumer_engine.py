@@ -19,7 +19,7 @@ from pillarbox.db.connections.drivers import with_default_driver
 from pillarbox.db.connections.pooler import support_poolers
 from pillarbox.db.connections.sqlite import sqlite_engine, use_explicit_begin
 from pillarbox.db.connections.tls import enforce_tls
-from pillarbox.db.errors import translate_error
+from pillarbox.db.error_translation import translate_error
 
 E = TypeVar("E", Engine, AsyncEngine)
 

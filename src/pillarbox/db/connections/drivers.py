@@ -7,7 +7,8 @@ from typing import Any, Final
 from sqlalchemy import URL, Engine, create_engine, exc
 
 from pillarbox.db.connections.credentials import for_sync_driver
-from pillarbox.db.errors import mask_database_url, parse_url, translate_error
+from pillarbox.db.error_translation import translate_error
+from pillarbox.db.urls import mask_database_url, parse_url
 from pillarbox.errors import InvalidUrlError
 
 _DEFAULT_DRIVERS: Final = {

@@ -18,8 +18,8 @@ from pillarbox.db.connections.drivers import create_plain_engine, with_sync_driv
 from pillarbox.db.connections.pooler import support_poolers
 from pillarbox.db.connections.sqlite import is_in_memory, sqlite_engine
 from pillarbox.db.connections.tls import enforce_tls
-from pillarbox.db.errors import mask_database_url
 from pillarbox.db.naming import set_table_prefix
+from pillarbox.db.urls import mask_database_url
 from pillarbox.errors import InvalidUrlError
 
 MYSQL_IDLE_MARGIN: Final = 10

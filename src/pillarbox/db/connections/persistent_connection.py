@@ -13,7 +13,8 @@ from sqlalchemy import Connection, Engine, Pool, exc
 from pillarbox.db.connections.pooler import transaction_setup_sql
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.errors import ErrorKind, classify_error, translate_error
+from pillarbox.db.error_translation import translate_error
+from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.support.text.logs import get_logger
 
 log = get_logger("pillarbox.db")

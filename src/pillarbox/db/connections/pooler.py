@@ -19,7 +19,7 @@ from uuid import uuid4
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.pool import ConnectionPoolEntry
 
-from pillarbox.db.errors import connect_with_known_options
+from pillarbox.db.error_translation import connect_with_known_options
 
 # Keys in Connection.info
 _SETUP_SQL_KEY: Final = "pillarbox.settings"

@@ -11,7 +11,7 @@ from sqlalchemy.pool import ConnectionPoolEntry
 
 from pillarbox.db.connections.drivers import create_plain_engine, with_sync_driver
 from pillarbox.db.connections.execution_options import BEGIN_OPTION
-from pillarbox.db.errors import require_sqlite_file
+from pillarbox.db.urls import require_sqlite_file
 
 _SQLITE_BUSY_OR_LOCKED: Final = (5, 6)
 

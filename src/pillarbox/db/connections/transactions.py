@@ -12,7 +12,8 @@ from sqlalchemy import Connection, Engine, exc
 
 from pillarbox.db.connections.execution_options import BEGIN_OPTION
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.errors import ErrorKind, classify_error, translate_error
+from pillarbox.db.error_translation import translate_error
+from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.errors import UsedAfterForkError
 from pillarbox.support.text.logs import get_logger
 

@@ -10,10 +10,11 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.schema import CreateColumn
 
 from pillarbox.db.dialects import MYSQL, POSTGRES, SQLITE, dialect_of
-from pillarbox.db.errors import ErrorKind, classify_error, mask_database_url
+from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.migrations.scripts import REVISION_TABLES, Part
 from pillarbox.db.naming import naming_of
 from pillarbox.db.schema import inbox_metadata, outbox_metadata
+from pillarbox.db.urls import mask_database_url
 from pillarbox.errors import SchemaMismatchError
 from pillarbox.support.text.commands import shell_quote
 

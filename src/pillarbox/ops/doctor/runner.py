@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from pillarbox.db.connections.engines import Timeouts
-from pillarbox.db.errors import mask_database_url
+from pillarbox.db.urls import mask_database_url
 from pillarbox.errors import CheckCrashedError, ConfigError, InvalidUrlError, MissingDependencyError
 from pillarbox.ops.doctor.checks import (
     Check,

@@ -9,7 +9,8 @@ from __future__ import annotations
 from typing import Final
 
 from pillarbox.db.connections.credentials import Database, read_fixed_arguments, url_of
-from pillarbox.db.errors import is_missing_privilege, server_message
+from pillarbox.db.error_translation import server_message
+from pillarbox.db.errors import is_missing_privilege
 from pillarbox.errors import (
     AccessDeniedError,
     DatabaseUnavailableError,

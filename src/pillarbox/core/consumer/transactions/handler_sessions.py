@@ -16,7 +16,7 @@ from pillarbox.core.outbox.after_commit import COMMIT_IS_FINAL
 from pillarbox.db.application.database_argument import SessionMaker, call_if_function, database_of
 from pillarbox.db.application.sessions import same_engine
 from pillarbox.db.connections.credentials import Database
-from pillarbox.db.errors import mask_database_url
+from pillarbox.db.urls import mask_database_url
 from pillarbox.errors import EngineMismatchError, InvalidHandlerError
 from pillarbox.support.handler_scope import HandlerScope
 

@@ -33,7 +33,8 @@ from sqlalchemy import Connection, Engine, exc, text
 from pillarbox.core.relay.leases import crash_log
 from pillarbox.db.connections.pooler import is_pooled, transaction_setup_sql
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.errors import ErrorKind, classify_error, translate_error
+from pillarbox.db.error_translation import translate_error
+from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.inspection import is_multi_primary
 from pillarbox.db.outages import OutageTracker
 from pillarbox.db.raw_sql import fetch

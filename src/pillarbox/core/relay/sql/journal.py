@@ -23,7 +23,7 @@ from pillarbox.core.relay.batch import Batch, Decision
 from pillarbox.core.relay.sql.lost_commits import RewindDetector, SeenEvent, report_rewind
 from pillarbox.core.relay.store import Attempt, Delivery
 from pillarbox.db import clock
-from pillarbox.db.errors import translate_error
+from pillarbox.db.error_translation import translate_error
 from pillarbox.db.outages import OutageTracker
 from pillarbox.db.queries import audit_log, backlog, orphans
 from pillarbox.db.schema import outbox_attempt, outbox_audit, sanitize_error
