@@ -15,6 +15,7 @@ import pytest
 from sqlalchemy import select
 
 from pillarbox.core.inbox import parking
+from pillarbox.core.inbox.usage import read_usage
 from pillarbox.db.schema import inbox_hold
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 from services.waiting import wait_until
@@ -65,7 +66,7 @@ class Deployment:
             if (missing := backlog - self.sent + len(self.read_calls())) >= KEYS:
                 self.send(missing)
             with self.harness.database.connect() as connection:
-                self.most_parked = max(self.most_parked, parking.read_usage(connection, "stock").events)
+                self.most_parked = max(self.most_parked, read_usage(connection, "stock").events)
             return condition()
 
         wait_until(refill_and_check, TIMEOUT, interval=0.1)

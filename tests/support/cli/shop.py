@@ -11,6 +11,7 @@ from sqlalchemy import text
 
 from pillarbox import Event, Outbox, install
 from pillarbox.core.inbox import parking
+from pillarbox.core.inbox.failures import Failure
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.store import FailureCause
 from pillarbox.db.connections.engines import create_own_engine
@@ -30,7 +31,7 @@ def parked_event(
 ) -> parking.NewEvent:
     """Return a dead letter. With ``delay`` it waits for a retry instead, and without ``error`` it is only held."""
     key_hash = parking.hash_event_id(event_id) if key is None else parking.hash_key(source, key)
-    failure = parking.Failure(error, 3, delay, f'File "shop.py", line 7\n{error}') if error else None
+    failure = Failure(error, 3, delay, f'File "shop.py", line 7\n{error}') if error else None
     return parking.NewEvent(
         key_hash, event_id, source, "0/1", key, {"id": event_id, "eventType": event_type}, body, failure
     )

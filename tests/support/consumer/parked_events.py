@@ -10,7 +10,9 @@ from sqlalchemy import Connection, select
 from pillarbox.core.inbox import parking
 from pillarbox.core.inbox.claims import Claimant, ClaimedHold, Release
 from pillarbox.core.inbox.deduplication_sql import insert_records, start_records
-from pillarbox.core.inbox.parking import Failure, InboxHold, NewEvent
+from pillarbox.core.inbox.failures import Failure
+from pillarbox.core.inbox.holds import InboxHold, lock_holds
+from pillarbox.core.inbox.parking import NewEvent
 from pillarbox.db.schema import inbox_event, inbox_hold, inbox_parked
 
 KEY, OTHER_KEY, THIRD_KEY = 7, 8, 9
@@ -51,7 +53,7 @@ class Process:
         return failed_ids
 
     def read_hold(self, key: int = KEY) -> InboxHold:
-        return parking.lock_holds(self.connection, self.consumer, [key])[key]
+        return lock_holds(self.connection, self.consumer, [key])[key]
 
     def read_holds(self) -> dict[int, tuple[str, str]]:
         """Return the events of each hold, and whether it is claimed, due, delayed, or stopped by a dead letter."""
@@ -60,7 +62,7 @@ class Process:
         keys = self.connection.scalars(select(inbox_hold.c.key_hash).where(inbox_hold.c.consumer == self.consumer))
 
         holds = {}
-        for key, hold in parking.lock_holds(self.connection, self.consumer, keys.all()).items():
+        for key, hold in lock_holds(self.connection, self.consumer, keys.all()).items():
             event_ids = "".join(event.event_id for event in events if event.key_hash == key)
             holds[key] = (event_ids, _describe(hold))
 

@@ -15,6 +15,7 @@ from sqlalchemy import ColumnElement, Connection, and_, func, or_, select, type_
 from sqlalchemy.types import NullType
 
 from pillarbox.core.inbox import parking
+from pillarbox.core.inbox.holds import lock_holds
 from pillarbox.core.relay.repair.failures import FAILED_STATES, PAGE_SIZE, FailureFilter
 from pillarbox.db.clock import aware
 from pillarbox.db.dialects import with_index
@@ -242,7 +243,7 @@ def find_new_id(connection: Connection, consumer: str, event_id: str) -> str | N
 def lock_rows(connection: Connection, consumer: str, event_ids: Sequence[str]) -> list[ConsumerFailureRow]:
     """Lock the holds of these events, and return the events' rows, which then cannot change."""
     hashes = {row.key_hash for row in read_rows(connection, consumer, event_ids)}
-    holds = parking.lock_holds(connection, consumer, hashes)
+    holds = lock_holds(connection, consumer, hashes)
     return [row for row in read_rows(connection, consumer, event_ids) if row.key_hash in holds]
 
 

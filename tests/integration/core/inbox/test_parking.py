@@ -18,7 +18,9 @@ from pillarbox.core.inbox.deduplication_sql import (
     insert_records,
     start_records,
 )
+from pillarbox.core.inbox.holds import find_holds, lock_holds
 from pillarbox.core.inbox.parking import NewEvent
+from pillarbox.core.inbox.usage import count_retries, read_usage
 from pillarbox.db.schema import inbox_erasure
 from tests.support.consumer.parked_events import (
     DEAD,
@@ -85,7 +87,7 @@ def test_later_events_change_neither_the_schedule_nor_the_claim_of_a_hold(
     process.park("a", RETRY)
     process.park("b", DEAD, OTHER_KEY)
     assert process.park_and_claim(new_event("c", key=THIRD_KEY)) == {"c"}
-    holds = parking.lock_holds(connection, "stock", [KEY, OTHER_KEY, THIRD_KEY])
+    holds = lock_holds(connection, "stock", [KEY, OTHER_KEY, THIRD_KEY])
 
     other = Process(connection)
     for key in holds:
@@ -197,7 +199,7 @@ def test_only_the_consumers_own_holds_and_events_are_found(connection: Connectio
     process.park("b", DEAD)
     process.park("c")
 
-    assert parking.find_holds(connection, "stock", [KEY, OTHER_KEY, THIRD_KEY]) == {KEY}
-    assert parking.find_holds(connection, "stock", [OTHER_KEY]) == set()
-    assert parking.read_usage(connection, "stock") == (3, 3 * 102)
-    assert parking.count_retries(connection, "stock") == 1
+    assert find_holds(connection, "stock", [KEY, OTHER_KEY, THIRD_KEY]) == {KEY}
+    assert find_holds(connection, "stock", [OTHER_KEY]) == set()
+    assert read_usage(connection, "stock") == (3, 3 * 102)
+    assert count_retries(connection, "stock") == 1

@@ -23,7 +23,9 @@ from pillarbox.core.consumer.transactions import inbox_connection
 from pillarbox.core.inbox import parking
 from pillarbox.core.inbox.claims import Release
 from pillarbox.core.inbox.deduplication_sql import insert_records, start_records
-from pillarbox.core.inbox.parking import Failure, NewEvent, hash_event_id, hash_key
+from pillarbox.core.inbox.failures import Failure
+from pillarbox.core.inbox.holds import lock_holds
+from pillarbox.core.inbox.parking import NewEvent, hash_event_id, hash_key
 from pillarbox.db.schema import inbox_erasure, inbox_event, inbox_hold, inbox_parked
 from pillarbox.support import faultpoints
 from tests.support.consumer.holds import Key
@@ -651,7 +653,7 @@ def test_locked_holds_delay_only_their_own_keys_and_no_inbox_record(
         process.end(event_id, outcome)
 
     with database.begin() as frozen:
-        parking.lock_holds(frozen, "stock", [hash_key("orders", key) for key in "abcdf"])
+        lock_holds(frozen, "stock", [hash_key("orders", key) for key in "abcdf"])
         process.work()
     assert (process.recorded(), process.acknowledged()) == (["a1", "b1", "e1"], ["g1"])
 
@@ -670,7 +672,7 @@ def test_shutdown_waits_for_a_locked_hold_to_store_a_failure(
     process.end("a1", Park(DEAD))
 
     Key(database).overlap(
-        lambda connection: parking.lock_holds(connection, "stock", [hash_key("orders", "a")]), lambda _: process.stop()
+        lambda connection: lock_holds(connection, "stock", [hash_key("orders", "a")]), lambda _: process.stop()
     )
 
     assert process.parked() == ["a1 DEAD 1"]

@@ -9,6 +9,7 @@ from sqlalchemy import Engine, insert, select
 
 from pillarbox import install
 from pillarbox.core.inbox import parking
+from pillarbox.core.inbox.failures import Failure
 from pillarbox.core.relay.store import EVERY_KEY
 from pillarbox.core.retention.archive import ArchivedEvent
 from pillarbox.core.retention.inbox_pruner import delete_history
@@ -204,7 +205,7 @@ def test_repair_is_kept_while_its_event_is_parked_or_would_look_handled(sqlite_u
             connection.execute(insert(inbox_repair).values(event_id=event_id, action=action, **repair))
         for event_id in ("handled", "discarded"):
             connection.execute(insert(inbox_event).values(consumer="stock", event_id=event_id, applied_at=long_ago))
-        event = parking.NewEvent(1, "parked", "orders", "0/1", "k", {}, b"{}", parking.Failure("KeyError", 1, None))
+        event = parking.NewEvent(1, "parked", "orders", "0/1", "k", {}, b"{}", Failure("KeyError", 1, None))
         parking.park(connection, consumer="stock", events=[event])
 
         delete_history(connection, keep=30 * DAY, limit=10)

@@ -14,6 +14,7 @@ from sqlalchemy import Engine, event
 
 from pillarbox import relay_for
 from pillarbox.core.inbox import parking
+from pillarbox.core.inbox.failures import Failure
 from pillarbox.db.queries.backlog import MinuteStats
 from pillarbox.ops.dashboard import Dashboard, User, overview
 from pillarbox.ops.dashboard.cache import CachedQuery, QueryCache
@@ -113,7 +114,7 @@ def test_unavailable_systems_are_reported_and_the_rest_is_still_shown(dashboard:
 
 
 def test_headline_names_a_consumer_whose_events_wait_for_a_retry(dashboard: DashboardHarness) -> None:
-    failure = parking.Failure("ConnectionRefusedError", 9, 600.0)
+    failure = Failure("ConnectionRefusedError", 9, 600.0)
     failed = parking.NewEvent(parking.hash_key("orders", "a"), "e1", "orders", "0/1", "a", {}, b"{}", failure)
     with dashboard.engine.begin() as connection:
         parking.park(connection, "stock", [failed], {})

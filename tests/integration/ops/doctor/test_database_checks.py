@@ -10,6 +10,7 @@ from sqlalchemy import Connection, create_engine, text
 from pillarbox import Consumer, Event, Received, install, relay_for
 from pillarbox.core.inbox import heartbeats, parking
 from pillarbox.core.inbox.deduplication_sql import insert_record
+from pillarbox.core.inbox.failures import Failure
 from pillarbox.core.relay.sql.registration import Registration
 from pillarbox.ops.doctor import Options, Verdict, examine
 from pillarbox.support.config import Config
@@ -219,7 +220,7 @@ def test_the_doctor_writes_nothing(doctor: DoctorHarness) -> None:
 def test_dead_letter_in_a_separate_inbox_is_reported_without_its_error(doctor: DoctorHarness, tmp_path: Path) -> None:
     inbox = DoctorHarness(f"sqlite:///{tmp_path / 'inbox.db'}")
     doctor.assert_verdict("parked-events", "pass", inbox=inbox.url)
-    failure = parking.Failure("KeyError: s3cret", 1, None)
+    failure = Failure("KeyError: s3cret", 1, None)
     with inbox.engine.begin() as connection:
         parking.park(connection, "stock", [parking.NewEvent(1, "e-1", "orders", "0/0", "k", {}, b"{}", failure)])
     inbox.engine.dispose()

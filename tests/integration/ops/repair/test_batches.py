@@ -9,6 +9,7 @@ from sqlalchemy.event import listen, remove
 
 from pillarbox import install
 from pillarbox.core.inbox import parking
+from pillarbox.core.inbox.failures import Failure
 from pillarbox.core.relay.repair.failures import FailureFilter
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.transactions import Transactions
@@ -40,7 +41,7 @@ def counting_statements() -> Iterator[list[None]]:
 
 
 def park_in_consumer(database: Transactions) -> None:
-    failure = parking.Failure("KeyError: '\x1b[2Jsku'", attempts=5, delay=None)
+    failure = Failure("KeyError: '\x1b[2Jsku'", attempts=5, delay=None)
     events = [parking.NewEvent(n, f"id-{n}", "orders", "", str(n), {}, b"", failure) for n in range(COUNT)]
     database.write(lambda connection: parking.park(connection, "stock", events))
 

@@ -12,7 +12,8 @@ from sqlalchemy.orm import Session
 from pillarbox import Event, FailurePolicy, Pillarbox, Received, RetryPolicy
 from pillarbox.core.inbox import operator_actions
 from pillarbox.core.inbox.deduplication_sql import insert_records
-from pillarbox.core.inbox.parking import Failure, NewEvent, hash_key
+from pillarbox.core.inbox.failures import Failure
+from pillarbox.core.inbox.parking import NewEvent, hash_key
 from pillarbox.core.inbox.parking import park as park_in_inbox
 from pillarbox.core.relay.repair.failures import FailureFilter
 from pillarbox.core.relay.repair.redirect import Redirect

@@ -37,7 +37,8 @@ from pillarbox.core.consumer.transactions.inbox_transaction import (
     PartlyCommitted,
 )
 from pillarbox.core.inbox.claims import ParkedEvent
-from pillarbox.core.inbox.parking import Failure, hash_event_id, hash_key
+from pillarbox.core.inbox.failures import Failure
+from pillarbox.core.inbox.parking import hash_event_id, hash_key
 from pillarbox.effects.tracking import mark_unresolved
 from pillarbox.errors import UnknownTaskError
 from pillarbox.events.message import ID, OCCURRED_AT, TYPE

@@ -25,7 +25,7 @@ from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.core.consumer.coordination.context import ConsumerContext
 from pillarbox.core.consumer.scheduling.jobs import Job, JobOutcome, Park, Postpone
 from pillarbox.core.inbox import heartbeats
-from pillarbox.core.inbox.parking import Failure
+from pillarbox.core.inbox.failures import Failure
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.raw_sql import execute
 from pillarbox.support.text.logs import get_logger
