@@ -219,12 +219,12 @@ def test_handlers_share_connections_and_cache_clients_but_not_the_language_or_ti
 
 REPLACE_A_CLOSED_CONNECTION = """
 from django.db import connection
-from pillarbox.core.consumer.transactions import inbox_connection
+from pillarbox.core.consumer.transactions import borrowed_connection
 from pillarbox.core.consumer.transactions.connection_pool import Borrower, ConnectionPool
 from pillarbox.frameworks.django.inbox_connection import DjangoInboxConnection
 from pillarbox.frameworks.django.transactions import atomic_engine
 
-inbox_connection.PING_AFTER_SECONDS = 0
+borrowed_connection.PING_AFTER_SECONDS = 0
 is_mysql = connection.vendor == "mysql"
 inbox = DjangoInboxConnection(atomic_engine("default"), borrower=Borrower(ConnectionPool(1)))
 
@@ -250,7 +250,7 @@ def test_an_idle_connection_is_reused_unless_the_server_has_closed_it(database_u
 REPLACE_A_SILENT_CONNECTION = """
 import faulthandler
 from django.db import connection
-from pillarbox.core.consumer.transactions import connection_pool, inbox_connection
+from pillarbox.core.consumer.transactions import borrowed_connection, connection_pool
 from pillarbox.frameworks.django.inbox_connection import DjangoInboxConnection
 from pillarbox.frameworks.django.transactions import atomic_engine
 from pillarbox_lab.proxy import FaultProxy
@@ -269,7 +269,7 @@ def run_atomic_handler():
 
 run_atomic_handler()
 proxy.half_open()
-inbox_connection.PING_AFTER_SECONDS = 0
+borrowed_connection.PING_AFTER_SECONDS = 0
 run_atomic_handler()
 
 proxy.half_open()

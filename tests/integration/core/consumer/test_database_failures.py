@@ -15,7 +15,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received, RetryPolicy
-from pillarbox.core.consumer.transactions import inbox_connection
+from pillarbox.core.consumer.transactions import borrowed_connection
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
 from pillarbox.core.inbox.deduplication_sql import insert_record, start_records_with_lock_timeout
 from pillarbox.db.connections.consumer_engine import consumer_engine
@@ -418,7 +418,7 @@ def test_event_locked_by_a_frozen_process_delays_only_its_key(
 
 def test_the_server_ends_the_transaction_of_a_frozen_consumer(direct: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     """The same timeout must not cause an error on a connection that was idle outside a transaction."""
-    monkeypatch.setattr(inbox_connection, "IDLE_TIMEOUT_SECONDS", 2.0)
+    monkeypatch.setattr(borrowed_connection, "IDLE_TIMEOUT_SECONDS", 2.0)
     harness = ConsumerHarness(InMemory(), direct)
     consumer, message = harness.recording_consumer(), harness.message()
     frozen, idle = InboxConnection(direct), InboxConnection(direct)

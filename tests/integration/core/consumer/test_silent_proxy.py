@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Received
 from pillarbox.core.consumer.consumer import runtime_of
-from pillarbox.core.consumer.transactions import connection_pool, inbox_connection, silent_connections
+from pillarbox.core.consumer.transactions import borrowed_connection, connection_pool, silent_connections
 from pillarbox.core.consumer.transactions.connection_pool import Borrower, ConnectionPool, OpenConnection
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
 from pillarbox.db.connections.consumer_engine import is_async_url
@@ -47,7 +47,7 @@ def proxy(direct: Engine) -> Iterator[FaultProxy]:
 
 @pytest.fixture(autouse=True)
 def ping_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(inbox_connection, "PING_AFTER_SECONDS", 0.0)
+    monkeypatch.setattr(borrowed_connection, "PING_AFTER_SECONDS", 0.0)
     monkeypatch.setattr(connection_pool, "PING_TIMEOUT_SECONDS", 0.2)
 
 
