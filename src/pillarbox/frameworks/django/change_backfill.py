@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from django.conf import settings
+import django.conf
 from django.db import reset_queries, transaction
 from django.db.models import Model, QuerySet
 
@@ -64,7 +64,7 @@ class _ModelRows:
         self._queryset = queryset.using(self._alias).order_by("pk")
 
     def read_keys(self, after: Any, limit: int) -> list[Any]:
-        if settings.DEBUG:  # Django would keep the text of thousands of large statements.
+        if django.conf.settings.DEBUG:  # Django would keep the text of thousands of large statements.
             reset_queries()
 
         rows = self._queryset if after is None else self._queryset.filter(pk__gt=after)
