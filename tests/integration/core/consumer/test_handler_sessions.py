@@ -186,6 +186,20 @@ def test_handler_that_rolls_back_and_raises_keeps_its_own_error(service: Service
     assert dead.error == "LookupError: no such order"
 
 
+@on_sync_drivers
+def test_use_after_a_rollback_is_reported_although_the_handler_wraps_the_error(service: Service) -> None:
+    def work(session: Session, event: Received[Thing]) -> None:
+        write_effect(session, event.id)
+        session.rollback()
+        try:
+            write_effect(session, event.id)
+        except InvalidRequestError as error:
+            raise LookupError("the storage has failed") from error
+
+    (dead,) = service.harness.dead_letters(service.consume(service.consumer(work)))
+    assert "PB-043" in dead.error
+
+
 # The sessionmaker
 
 
