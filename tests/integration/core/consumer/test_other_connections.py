@@ -93,6 +93,16 @@ def test_write_is_refused_and_the_event_is_kept_although_the_handler_catches_the
 
 
 @on_sync_servers
+@pytest.mark.parametrize("prefix", ["SELECT ';'; /* why */", "EXPLAIN (ANALYZE)", "SET STATEMENT sql_mode = '' FOR"])
+def test_write_behind_a_reading_keyword_is_refused(service: Service, prefix: str) -> None:
+    def work(session: Session, event: Received[Thing]) -> None:
+        with service.sessions.begin() as second:
+            second.execute(text(f"{prefix} DELETE FROM {Note.__table__}"))
+
+    assert list_codes(service, service.consume(service.consumer(work))) == ["PB-064"]
+
+
+@on_sync_servers
 def test_on_error_does_not_drop_the_event(service: Service) -> None:
     def work(session: Session, event: Received[Thing]) -> None:
         try:
@@ -123,6 +133,8 @@ def test_reads_and_other_databases_are_allowed(service: Service, tmp_path: Path)
         with Session(create_engine(service.engine.url, poolclass=NullPool)) as second:
             second.execute(text("RESET ROLE" if service.engine.name == "postgresql" else "DO 1"))
             second.execute(select(func.length(Note.note)))
+            second.execute(text("SELECT 'a; delete it' /* ; update it */;"))
+            second.execute(text(f"EXPLAIN DELETE FROM {Note.__table__}"))
         with create_engine(f"sqlite:///{tmp_path}/other.db", poolclass=NullPool).begin() as connection:
             connection.exec_driver_sql("CREATE TABLE log (n INT)")
 
