@@ -101,3 +101,43 @@ def test_each_write_is_refused_or_happens_once_and_no_setting_is_inherited(datab
     project.migrate()
     project.settings["DATABASES"]["audit"] = database(database_url)
     run_script(project, SCRIPT)
+
+
+ONCE_SCRIPT = """
+from contextlib import suppress
+
+from celery import Celery
+from django.db import connection, connections
+
+from pillarbox.errors import PillarboxError
+from pillarbox.frameworks.django.celery import once
+from shop.models import Order
+
+def find_error(work):
+    '''Run a task that catches the errors of ``work``, and return the code of the error that it fails with.'''
+    @Celery().task(name="work", shared=False)
+    @once("tasks")
+    def task():
+        Order.objects.create(total=1)
+        with suppress(PillarboxError):
+            work()
+
+    error = task.apply().result
+    return error and error.code
+"""
+
+CALLPROC_ON_SECOND_ALIAS = """
+connection.cursor().execute("CREATE FUNCTION clear() RETURNS void AS 'DELETE FROM shop_order' LANGUAGE sql")
+connection.cursor().execute("CREATE FUNCTION one() RETURNS int AS 'SELECT 1' LANGUAGE sql STABLE")
+
+assert find_error(lambda: connections["audit"].cursor().callproc("one")) is None
+assert find_error(lambda: connections["audit"].cursor().callproc("clear")) == "PB-064"
+assert Order.objects.count() == 1
+"""
+
+
+def test_callproc_cannot_write_on_a_second_connection(postgres_url: str, tmp_path: Path) -> None:
+    project = Project(tmp_path, postgres_url)
+    project.migrate()
+    project.settings["DATABASES"]["audit"] = database(postgres_url)
+    run_script(project, ONCE_SCRIPT + CALLPROC_ON_SECOND_ALIAS)
