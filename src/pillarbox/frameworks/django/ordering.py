@@ -12,7 +12,7 @@ from django.db import Error
 from pillarbox.core.outbox import ordering
 from pillarbox.core.outbox.ordering import AddCall
 from pillarbox.frameworks.django.executor import CursorExecutor
-from pillarbox.frameworks.django.guards import TransactionTotals
+from pillarbox.frameworks.django.guards import TransactionTotals, refuse_early_end
 
 
 def watch_order(db: Any) -> None:
@@ -39,6 +39,7 @@ def _notice_statement(execute: Any, sql: Any, parameters: Any, many: bool, conte
     db = context["connection"]
     if db.run_on_commit:
         statement = str(sql)
+        refuse_early_end(db, statement)
         ordering.notice_write(_find_calls(db), statement)
         if ordering.changes_database(statement):
             with db.cursor() as cursor:

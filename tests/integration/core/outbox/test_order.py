@@ -8,17 +8,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
 from sqlalchemy import Connection, Engine, NullPool, create_engine, event, text
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox import AsyncOutbox, Event, Outbox, install
-from pillarbox.errors import EventOvertakenError
+from pillarbox.errors import EventOvertakenError, ImplicitCommitError
 from services.access import unique
 from tests.support.outbox.shop import ASYNC, Order, on_drivers
 
@@ -215,6 +216,52 @@ def test_a_function_in_a_query_counts_as_a_write(item: Item) -> None:
         connection.execute(text("SELECT rename_order()"))
 
     assert item.queued() == ["other", "mine"]
+
+
+@on_drivers("postgres-psycopg", "mariadb-pymysql")
+def test_an_update_behind_a_reading_keyword_counts_as_a_write(item: Item) -> None:
+    prefix = "EXPLAIN ANALYZE" if item.engine.name == "postgresql" else "SET STATEMENT max_statement_time = 60 FOR"
+    with item.engine.begin() as connection:
+        item.add(connection, "mine")
+        item.overtake()
+        connection.execute(text(f"{prefix} UPDATE orders SET name = 'mine' WHERE id = {item.id}"))
+
+    assert item.queued() == ["other", "mine"]
+
+
+@on_postgres
+@pytest.mark.parametrize("statement", ["COMMIT", "END", "PREPARE TRANSACTION ''"])
+def test_a_statement_that_would_commit_without_the_move_is_refused(item: Item, statement: str) -> None:
+    with item.engine.begin() as connection:
+        item.add(connection, "mine")
+        item.overtake()
+        item.update(connection, "mine")
+        # PostgreSQL cannot prepare a transaction that has used a temporary table, so a failed test leaves none behind.
+        connection.execute(text("CREATE TEMPORARY TABLE scratch (a int) ON COMMIT DROP"))
+        with pytest.raises(ImplicitCommitError, match="was not run"):
+            connection.execute(text(statement))
+
+    assert item.queued() == ["other", "mine"]
+
+
+@on_drivers("mysql-pymysql", "mysql-mysqldb", "mariadb-pymysql")
+@pytest.mark.parametrize("ending", ["XA PREPARE '{}'", "XA COMMIT '{}' ONE PHASE"])
+def test_an_xa_transaction_in_plain_sql_cannot_commit_events(item: Item, ending: str) -> None:
+    """Its events could not move, and Debezium would publish them at XA PREPARE."""
+    name = unique("xa")
+    with item.engine.connect() as connection:
+        connection.execute(text(f"XA START '{name}'"))
+        item.add(connection, "mine")
+        connection.execute(text(f"XA END '{name}'"))
+        try:
+            with pytest.raises(ImplicitCommitError, match=r"was not run.*twophase"):
+                connection.execute(text(ending.format(name)))
+        finally:
+            connection.invalidate()
+            with suppress(DBAPIError):  # If the test fails, its prepared transaction must not keep its locks.
+                execute(item.engine.execution_options(isolation_level="AUTOCOMMIT"), f"XA ROLLBACK '{name}'")
+
+    assert item.queued() == []
 
 
 @on_servers

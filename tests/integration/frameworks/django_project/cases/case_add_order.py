@@ -14,6 +14,7 @@ from shop.models import Order
 
 from pillarbox import Event
 from pillarbox.core.outbox.sql import overtaking
+from pillarbox.errors import ImplicitCommitError
 from pillarbox.frameworks.django import clear_tables, outbox
 
 from .case_adding import column
@@ -82,6 +83,34 @@ class Overtaking(TransactionTestCase):
             add("mine")
 
         assert queued() == ["other", "first", "mine"]
+
+    def test_callproc_counts_as_a_write(self):
+        update = "UPDATE shop_order SET total = 3"
+        kind, definition = "PROCEDURE", update
+        if connection.vendor == "postgresql":
+            kind, definition = "FUNCTION", f"RETURNS void AS '{update}' LANGUAGE sql"
+
+        with connection.cursor() as cursor:
+            cursor.execute(f"CREATE {kind} set_total() {definition}")
+        self.addCleanup(lambda: connection.cursor().execute(f"DROP {kind} set_total"))
+
+        for logs_queries in (False, True):
+            connection.close()  # A connection's first cursor must be watched too.
+            with self.settings(DEBUG=logs_queries), connection.cursor() as cursor, atomic():
+                add("mine")
+                overtake()
+                cursor.callproc("set_total")
+
+        assert (Order.objects.get().total, queued()) == (3, ["other", "mine", "other", "mine"])
+
+    def test_a_statement_that_would_commit_without_the_move_is_refused(self):
+        with atomic(), connection.cursor() as cursor:
+            self.add_and_save()
+            for statement in ("COMMIT", "XA PREPARE 'x'" if connection.vendor == "mysql" else "END"):
+                with pytest.raises(ImplicitCommitError):
+                    cursor.execute(statement)
+
+        assert queued() == ["other", "mine"]
 
     def test_a_block_that_saves_first_runs_no_further_statement(self):
         self.add_and_save()
