@@ -46,7 +46,7 @@ def test_the_pytest_examples_pass(tmp_path: Path) -> None:
     for guide in ("testing", "development", "schema-changes"):
         write_files(guide, tmp_path)
     (tmp_path / "test_upcaster.py").write_text(UPCASTER_TEST)
-    assert "5 passed" in run_python(tmp_path, "-m", "pytest", "-q")
+    assert "6 passed" in run_python(tmp_path, "-m", "pytest", "-q")
 
 
 @pytest.mark.long
