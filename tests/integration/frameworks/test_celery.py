@@ -14,6 +14,7 @@ from celery import Task, chord, group
 from celery.app.routes import Router
 from celery.exceptions import Ignore, Retry, SoftTimeLimitExceeded
 from sqlalchemy import create_engine, make_url, text
+from sqlalchemy.event import listen
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.ext.horizontal_shard import ShardedSession
@@ -171,6 +172,24 @@ def test_each_task_of_a_group_is_stored_with_its_own_queue_and_time(app, engine)
             ("celery:shop/celery", "SCHEDULED"),
             ("celery:shop/urgent", None),
         ]
+
+
+@pytest.mark.parametrize("options", [{}, {"countdown": 3_600}])
+def test_a_larger_group_takes_no_more_statements(app, engine, options):
+    statements = []
+    listen(engine, "after_cursor_execute", lambda *_: statements.append(1))
+
+    def count_statements(size):
+        calls = [app.tasks["double"].s(number).set(queue=f"queue{number % 2}", **options) for number in range(size)]
+        statements.clear()
+        with Session(engine) as session, session.begin():
+            delay(session, group(calls))
+        return len(statements)
+
+    count_statements(2)  # The first call inspects the tables.
+    assert count_statements(4) == count_statements(40)
+    with engine.connect() as connection:
+        assert connection.scalar(text("SELECT COUNT(*) FROM pillarbox_event")) == 46
 
 
 def test_a_producer_or_connection_for_another_broker_is_refused_anywhere_in_a_call(app, engine):
