@@ -152,7 +152,7 @@ def _is_generated(field: Any) -> bool:
 
 def make_publishing(manager: Any) -> Any:
     """Make this manager, and the related managers that Django derives from its class, return publishing QuerySets."""
-    manager.__class__ = _extend_manager(type(manager))
+    manager.__class__ = _extend_manager(manager.__class__)
     return manager
 
 
@@ -181,7 +181,7 @@ def _extend_manager(original: Any) -> Any:
 
         def get_queryset(self) -> Any:
             queryset = super().get_queryset()
-            queryset.__class__ = _extend_queryset(type(queryset))
+            queryset.__class__ = _extend_queryset(queryset.__class__)
             return queryset
 
         def __eq__(self, other: object) -> bool:  # Equal to the original, so that `makemigrations` sees no change.
