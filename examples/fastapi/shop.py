@@ -5,7 +5,7 @@ from typing import Annotated
 from fastapi import Depends, FastAPI
 from sqlmodel import Field, Session, SQLModel, create_engine
 
-from pillarbox import Event, Pillarbox, Received, event_type
+from pillarbox import Pillarbox, Received, event_type
 
 
 class Item(SQLModel, table=True):
@@ -14,7 +14,7 @@ class Item(SQLModel, table=True):
     indexed: bool = False
 
 
-@event_type("item.created")
+@event_type("item.created", aggregate="item", id_field="id", to="items")
 @dataclass
 class ItemCreated:
     id: int
@@ -36,8 +36,7 @@ def get_session():
 def create(name: str, session: Annotated[Session, Depends(get_session)]):
     session.add(item := Item(name=name))
     session.flush()
-    event = Event(ItemCreated(item.id), aggregate=("item", item.id))
-    box.add(session, event, to="items")
+    box.add(session, ItemCreated(item.id))
     session.commit()
     return {"id": item.id}
 
@@ -45,7 +44,7 @@ def create(name: str, session: Annotated[Session, Depends(get_session)]):
 search = box.consumer("search", sources=["items"])
 
 
-@search.on(ItemCreated)
+@search.on
 def index(event: Received[ItemCreated], session: Session):
     session.get(Item, event.payload.id).indexed = True
 

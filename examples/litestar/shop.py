@@ -10,7 +10,7 @@ from litestar.params import FromQuery
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Mapped, mapped_column
 
-from pillarbox import Event, Pillarbox, Received, event_type
+from pillarbox import Pillarbox, Received, event_type
 
 
 class Item(BigIntBase):
@@ -22,7 +22,7 @@ class Items(SQLAlchemyAsyncRepository[Item]):
     model_type = Item
 
 
-@event_type("item.created")
+@event_type("item.created", aggregate="item", id_field="id", to="items")
 @dataclass
 class ItemCreated:
     id: int
@@ -44,8 +44,7 @@ async def create(
     db_session: NamedDependency[AsyncSession],
 ) -> dict[str, int]:
     item = await Items(session=db_session).add(Item(name=name))
-    event = Event(ItemCreated(item.id), aggregate=("item", item.id))
-    await box.add(db_session, event, to="items")
+    await box.add(db_session, ItemCreated(item.id))
     return {"id": item.id}
 
 
@@ -54,7 +53,7 @@ app = Litestar([create], plugins=plugins)
 search = box.consumer("search", sources=["items"])
 
 
-@search.on(ItemCreated)
+@search.on
 async def index(event: Received[ItemCreated], session: AsyncSession):
     item = await Items(session=session).get(event.payload.id)
     item.indexed = True

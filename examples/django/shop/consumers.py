@@ -1,3 +1,4 @@
+from pillarbox import Received
 from pillarbox.frameworks.django import Consumer
 
 from .models import Reservation
@@ -6,6 +7,6 @@ from .orders import OrderPlaced
 stock = Consumer("stock", sources=["orders"])
 
 
-@stock.on(OrderPlaced)
-def reserve(event):
+@stock.on
+def reserve(event: Received[OrderPlaced]):
     Reservation.objects.create(order_id=event.aggregate[1])
