@@ -1,0 +1,26 @@
+"""The manual stays short. Details belong in the reference, the internals or the runbooks."""
+
+from tests.support.paths import ROOT
+
+DOCS = ROOT / "docs"
+OUTSIDE_THE_MANUAL = ("reference/", "internals/", "operations/runbooks.md", "zh/")
+
+
+def count_words_by_page() -> dict[str, int]:
+    """Count as `wc -w` does, including the code."""
+    pages = {page.relative_to(DOCS).as_posix(): page for page in DOCS.rglob("*.md")}
+    return {
+        name: len(page.read_text(encoding="utf-8").split())
+        for name, page in pages.items()
+        if not name.startswith(OUTSIDE_THE_MANUAL)
+    }
+
+
+def test_the_manual_has_at_most_48_pages() -> None:
+    assert 0 < len(count_words_by_page()) <= 48
+
+
+def test_the_manual_has_at_most_42000_words() -> None:
+    words = count_words_by_page()
+    longest = sorted(words, key=words.__getitem__, reverse=True)[:5]
+    assert sum(words.values()) <= 42_000, f"Move details to the reference. The longest pages are {longest}."
