@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.frameworks.django_example import Project, database, run_script
+from tests.support.servers.own_pgbouncer import own_pgbouncer
 
 SCRIPT = """
 import asyncio
@@ -126,6 +127,15 @@ def find_error(work):
     return error and error.code
 """
 
+SET_BEHIND_POOLER = """
+assert find_error(lambda: connection.cursor().execute("SET app.tenant = 'acme'")) == "PB-040"
+assert find_error(lambda: connection.cursor().execute("SET LOCAL app.tenant = 'acme'")) is None
+
+with connection.cursor() as cursor:
+    cursor.execute("SELECT current_setting('app.tenant', true)")
+    assert (cursor.fetchone()[0] or None, Order.objects.count()) == (None, 1)
+"""
+
 CALLPROC_ON_SECOND_ALIAS = """
 connection.cursor().execute("CREATE FUNCTION clear() RETURNS void AS 'DELETE FROM shop_order' LANGUAGE sql")
 connection.cursor().execute("CREATE FUNCTION one() RETURNS int AS 'SELECT 1' LANGUAGE sql STABLE")
@@ -134,6 +144,14 @@ assert find_error(lambda: connections["audit"].cursor().callproc("one")) is None
 assert find_error(lambda: connections["audit"].cursor().callproc("clear")) == "PB-064"
 assert Order.objects.count() == 1
 """
+
+
+def test_a_tasks_plain_set_is_refused_behind_a_pooler(postgres_url: str, tmp_path: Path) -> None:
+    project = Project(tmp_path, postgres_url)
+    project.migrate()
+    with own_pgbouncer(postgres_url) as url:
+        project.settings["DATABASES"]["default"] = database(url)
+        run_script(project, ONCE_SCRIPT + SET_BEHIND_POOLER)
 
 
 def test_callproc_cannot_write_on_a_second_connection(postgres_url: str, tmp_path: Path) -> None:

@@ -10,6 +10,11 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
+SETS_BEHIND_POOLER: Final = (
+    "tried to change a setting beyond its transaction. Behind a pooler, other clients would get it too"
+)
+SET_LOCALLY: Final = "Use SET LOCAL, or set_config(name, value, true)."
+
 _START: Final = r"(?>\s|/\*.*?\*/|--[^\n]*\n)*+"
 _FLAGS: Final = re.IGNORECASE | re.DOTALL
 _COMMAND: Final = re.compile(
