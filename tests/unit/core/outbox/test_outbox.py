@@ -151,7 +151,7 @@ def test_a_crash_before_the_commit_stores_nothing_and_a_crash_after_it_stores_th
     for point, written in (("outbox.before-commit", 0), ("outbox.after-commit", 1)):
         code = (
             "import os, sys; from pillarbox.support import faultpoints; from pillarbox import Outbox\n"
-            "from pillarbox.events.event import Event; from pillarbox.db.connections.engines import sqlite_engine\n"
+            "from pillarbox.events.event import Event; from pillarbox.db.connections.sqlite import sqlite_engine\n"
             "faultpoints.attach(lambda name: os._exit(9) if name == sys.argv[2] else None)\n"
             "engine = sqlite_engine(sys.argv[1])\n"
             "with engine.begin() as connection:\n"
