@@ -133,6 +133,17 @@ def test_a_standard_sqs_queue_is_read_only_with_competing(sqs_url: str, engine: 
             )
 
 
+def test_a_refused_consumer_does_not_become_the_owner_of_a_standard_sqs_queue(sqs_url: str, engine: Engine) -> None:
+    with closing(Sqs(sqs_url, fifo=False)) as sqs:
+        harness = ConsumerHarness(sqs, engine)
+        harness.send(harness.message(1))
+        with pytest.raises(InvalidConsumerError, match="standard SQS queue"):
+            harness.recording_consumer("stock").start()
+
+        with harness.recording_consumer("mail", competing=True).start() as running:
+            wait_until(lambda: running.stats.applied == 1)
+
+
 def test_a_consumer_waits_for_another_client_of_its_queue(rabbit: Rabbit, engine: Engine) -> None:
     harness, other = ConsumerHarness(rabbit, engine), rabbit.connection.channel()
     other.basic_qos(prefetch_count=1)
