@@ -532,7 +532,7 @@ def test_a_task_whose_queue_was_deleted_is_not_confirmed_until_the_queue_is_decl
         assert connection.SimpleQueue("routed").get(timeout=10).headers["id"] == task.event_id
 
 
-def test_only_a_task_that_its_exchange_delays_may_reach_no_queue(engine, rabbitmq_url):
+def test_a_task_that_its_exchange_may_delay_gets_no_receipt(engine, rabbitmq_url):
     """The test server has no delayed message plugin. An exchange without bindings gives the same replies."""
     with application(engine, rabbitmq_url) as app, closing(publisher_of(app)) as publisher:
 
@@ -543,7 +543,7 @@ def test_only_a_task_that_its_exchange_delays_may_reach_no_queue(engine, rabbitm
 
         assert publish({}).cause == "unroutable"
         assert publish({"x-delay": 0}).cause == "unroutable"
-        assert publish({"x-delay": 5000}) == Confirmed()
+        assert "use countdown instead" in publish({"x-delay": 5000}).reason
 
 
 def test_a_task_with_x_delay_must_reach_a_queue_if_its_exchange_is_an_ordinary_one(engine, rabbitmq_url):
