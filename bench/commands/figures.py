@@ -106,12 +106,11 @@ def format_table(summary: Summary) -> str:
 
 def render_files(results: Results) -> dict[Path, str]:
     """Return the new content of every chart, and of every page that has generated sections."""
+    sizes = render_sizing_sections(results)
     pages = {
         PAGE: render_sections(results),
-        CHECKOUT / "docs/operations/scaling.md": {
-            **render_sizing_sections(results),
-            "capacity": render_capacity(results),
-        },
+        CHECKOUT / "docs/operations/scaling.md": {"day": sizes["day"], "capacity": render_capacity(results)},
+        CHECKOUT / "docs/reference/databases.md": {"event": sizes["event"]},
         CHECKOUT / "README.md": {"speed": render_speed(results, "en")},
         CHECKOUT / "README.zh-CN.md": {"speed": render_speed(results, "zh")},
     }

@@ -1,4 +1,4 @@
-"""No entry point changes the process-wide state of the application. See docs/operations/deployment.md."""
+"""No entry point changes the process-wide state of the application. See docs/reference/processes.md."""
 
 import json
 import shutil

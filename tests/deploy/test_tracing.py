@@ -14,6 +14,7 @@ from services import jaeger
 from services.layout import Layout
 from services.waiting import wait_until
 from tests.support.cli.processes import COMMAND
+from tests.support.docs.guides import read_section
 from tests.support.extra_packages import install_packages
 from tests.support.ops.orders_deployment import TIMEOUT, Orders, deploy_orders, get_data, is_ready, stop
 from tests.support.paths import ROOT, python_path
@@ -46,7 +47,7 @@ def start_jaeger(orders: Orders) -> tuple[str, str]:
 
 
 def test_one_trace_leads_from_the_request_through_the_relay_to_the_handler(tmp_path: Path, postgres_url: str) -> None:
-    page = (ROOT / "docs/operations/monitoring.md").read_text()
+    page = read_section(ROOT / "docs/operations/monitoring.md", "Tracing")
     install, *exports, relay_command, consumer_command = map(shlex.split, re.findall(r"(?m)^\$ (.*)", page))
     assert install == ["pip", "install", *re.findall(r"(?m)^[\w-]+$", REQUIREMENTS.read_text())]
     packages = install_packages("tracing")

@@ -24,3 +24,8 @@ def test_the_manual_has_at_most_42000_words() -> None:
     words = count_words_by_page()
     longest = sorted(words, key=words.__getitem__, reverse=True)[:5]
     assert sum(words.values()) <= 42_000, f"Move details to the reference. The longest pages are {longest}."
+
+
+def test_the_limits_have_at_most_4500_words() -> None:
+    words = len((DOCS / "reference" / "limits.md").read_text(encoding="utf-8").split())
+    assert words <= 4_500, "List only what Pillarbox cannot prevent or detect. Move the rest to another reference page."

@@ -104,7 +104,7 @@ def test_every_table_column_and_state_is_described() -> None:
     described = sections("tables")
     for name, table in {**outbox_metadata.tables, **inbox_metadata.tables, **archive_metadata.tables}.items():
         assert re.findall(r"^\| `(\w+)` \|", described[name], re.MULTILINE) == table.columns.keys()
-    page = (ROOT / "docs/operations/troubleshooting.md").read_text()
+    page = (ROOT / "docs/reference/monitoring.md").read_text()
     assert not [code for code, name in STATE_NAMES.items() if not re.search(rf"\| \[?{name}\S* \| `{code}`", page)]
 
 

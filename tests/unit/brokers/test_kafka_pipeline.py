@@ -124,7 +124,7 @@ def test_waiting_for_a_later_batch_also_completes_the_earlier_ones() -> None:
 
 
 def test_late_confirmation_of_a_batch_keeps_the_producer_for_the_next_batch() -> None:
-    """Regression test: only the first batch's topics were checked, and none remained, so the wait was abandoned."""
+    """The wait must cover the topics of every batch, because none of the first batch's topics may remain."""
     slow = SlowProducer()
     harness = Harness(slow)
     first_batch, second_batch = harness.begin(*batches())

@@ -1,7 +1,7 @@
 """Refuses the librdkafka options that can lose, skip or reorder events, or expose uncommitted ones.
 
 The tables are the result of a review of https://github.com/confluentinc/librdkafka/blob/master/CONFIGURATION.md for
-version 2.16. "Refused Kafka options" in ``docs/reference/limits.md`` also says why the other options are allowed.
+version 2.16. "Refused Kafka options" in ``docs/reference/brokers.md`` also says why the other options are allowed.
 """
 
 from __future__ import annotations

@@ -111,7 +111,7 @@ def test_gunicorn_with_preload_runs_a_relay_per_worker_and_refuses_the_preloaded
 ) -> None:
     database, broker = urls
     (tmp_path / "shop.py").write_text(APPLICATION.format(database=database, broker=broker))
-    examples = dict(blocks(ROOT / "docs" / "operations" / "deployment.md"))
+    examples = dict(blocks(ROOT / "docs" / "reference" / "processes.md"))
     (tmp_path / "gunicorn.conf.py").write_text(examples["file: gunicorn.conf.py"])
     env = os.environ | {"PILLARBOX_DATABASE": database, "PILLARBOX_BROKER": broker}
     port = free_port()

@@ -31,7 +31,7 @@ VARIABLES = {
     **{f"OTEL_{signal}_EXPORTER": "none" for signal in ("TRACES", "METRICS", "LOGS")},
     **{f"DD_{name}_ENABLED": "0" for name in ("INSTRUMENTATION_TELEMETRY", "REMOTE_CONFIGURATION", "CRASHTRACKING")},
     "DD_TRACE_AGENT_URL": "http://127.0.0.1:1",
-    "DD_UNLOAD_MODULES_FROM_SITECUSTOMIZE": "0",  # See docs/operations/monitoring.md.
+    "DD_UNLOAD_MODULES_FROM_SITECUSTOMIZE": "0",  # See docs/reference/monitoring.md.
     "NEW_RELIC_DEVELOPER_MODE": "true",
     "NEW_RELIC_LICENSE_KEY": "0" * 40,
     "NEW_RELIC_HOST": "127.0.0.1",
@@ -71,7 +71,7 @@ def test_an_idle_minute_creates_no_trace(request: pytest.FixtureRequest, tmp_pat
     url = request.getfixturevalue(f"{database.replace('asyncpg', 'postgres')}_url")
     url = url.replace("psycopg", "asyncpg") if database == "asyncpg" else url
     (recipe,) = [
-        code for note, code in blocks(ROOT / "docs/operations/monitoring.md") if "test_monitoring_tools" in note
+        code for note, code in blocks(ROOT / "docs/reference/monitoring.md") if "test_monitoring_tools" in note
     ]
     (tmp_path / "recipe.py").write_text(recipe)
 

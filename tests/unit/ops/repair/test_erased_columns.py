@@ -18,7 +18,7 @@ WITHOUT_PERSONAL_DATA = {
 }
 
 KEPT_IDENTIFIERS = {"event_id", "aggregate_id", "event_key", "routing_key", "more_destinations"}
-"""An application could put personal data in these IDs and keys. docs/operations/retention.md says that they remain."""
+"""An application could put personal data in these IDs and keys. docs/reference/retention.md says that they remain."""
 
 
 @pytest.mark.parametrize("table", [outbox_event, outbox_archive], ids=lambda table: table.name)

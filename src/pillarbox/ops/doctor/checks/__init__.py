@@ -1,7 +1,7 @@
 """The checks that `pillarbox doctor` runs, grouped by subject, and the helpers for writing one.
 
 A check is a generator that takes a `CheckContext` and yields `Evidence`. To add a check, decorate it with `@check`,
-list it in `runner.CHECKS`, and name it at the end of `docs/operations/troubleshooting.md`.
+and list it in `runner.CHECKS`.
 
 The checks examine the setup. For the present state, they report the findings of `pillarbox status` (`list_findings`).
 """

@@ -18,7 +18,7 @@ from pillarbox.errors import InvalidFileError
 
 
 class DiscrepancyKind(StrEnum):
-    """The kinds of discrepancy, from the producer to the consumer. See `docs/operations/troubleshooting.md`."""
+    """The kinds of discrepancy, from the producer to the consumer. See `docs/reference/monitoring.md`."""
 
     NO_EVENT = "no_event"
     NO_BUSINESS_ROW = "no_business_row"
