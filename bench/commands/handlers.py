@@ -5,6 +5,7 @@ They have their default settings, except in the ``equal-connections`` cases.
 
 - Rate: one transaction adds a backlog, and the time runs from its commit until the last handler ends. This includes
   Pillarbox's relay. Each round lasts at least ``--seconds``.
+- Round trips: in the ``network`` cases, those of the worker's process for each event of one more backlog.
 - Latency: the time from the commit to the handler, for one event per second, or for one every 15 s (``latency-quiet``).
 
 On MySQL, only Pillarbox's synchronous worker is measured. The job queues need PostgreSQL.
@@ -29,7 +30,7 @@ from typing import Any
 
 from bench import machine
 from bench.handlers.cases import CASES, WAITING_EVENTS
-from bench.handlers.pipeline import Pipeline, start_pipeline
+from bench.handlers.pipeline import MIN_BACKLOG, Pipeline, start_pipeline
 from bench.peers.contenders import install_peers
 from bench.runs import Summary
 from bench.servers import find_server, log_progress
@@ -62,7 +63,7 @@ def run(options: argparse.Namespace) -> Summary:
         contenders += [each._replace(name=f"{each.name} (baseline)", python=options.baseline) for each in own]
 
     peers = {peer.name: install_peers().get(peer.package) for peer in contenders if peer.is_peer}
-    conditions = {"delay_ms": case.delay_ms, "connections": case.connections}
+    conditions: Summary = {"delay_ms": case.delay_ms, "connections": case.connections}
     with ExitStack() as stack:
         pipelines = [stack.enter_context(start_pipeline(contender, case, options.database)) for contender in contenders]
         for pipeline in pipelines:
@@ -77,6 +78,9 @@ def run(options: argparse.Namespace) -> Summary:
             conditions["interval"] = case.interval
         else:
             rounds, conditions["shortest_seconds"] = measure_rates(pipelines, options.rounds, options.seconds)
+
+        if case.delay_ms:
+            conditions["round_trips"] = {pipeline.contender.name: count_round_trips(pipeline) for pipeline in pipelines}
 
         for pipeline in pipelines:
             pipeline.verify(case)
@@ -110,6 +114,15 @@ def measure_rates(pipelines: Sequence[Pipeline], rounds: int, seconds: float) ->
     return rates, round(min(durations), 2)
 
 
+def count_round_trips(pipeline: Pipeline) -> float:
+    """Return the round trips for each event of a backlog that lasts about two seconds."""
+    assert pipeline.round_trips is not None
+    before = pipeline.round_trips.value
+    count = max(MIN_BACKLOG, int(2 * pipeline.rate))
+    pipeline.send(count)
+    return round((pipeline.round_trips.value - before) / count, 2)
+
+
 def measure_latencies(
     pipelines: Sequence[Pipeline], rounds: int, events: int, interval: float
 ) -> dict[str, list[float]]:
@@ -132,4 +145,6 @@ def measure_latencies(
 
 
 def format_table(summary: Summary) -> str:
-    return "\n".join(f"{name:36} {value:>8,.1f} {summary['unit']}" for name, value in summary["median"].items())
+    lines = [f"{name:36} {value:>8,.1f} {summary['unit']}" for name, value in summary["median"].items()]
+    lines += [f"{name:36} {value:>8.2f} round trips" for name, value in summary.get("round_trips", {}).items()]
+    return "\n".join(lines)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from ctypes import c_int64
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import NamedTemporaryFile
@@ -28,12 +30,16 @@ _CREATE_INBOX = 'CREATE TABLE inbox (event_id text COLLATE "C" PRIMARY KEY, appl
 
 @dataclass(slots=True)
 class Pipeline:
-    """The running writer and worker of one contender. ``database`` is a SQLAlchemy URL."""
+    """The running writer and worker of one contender. ``database`` is a SQLAlchemy URL.
+
+    ``round_trips`` counts those of the worker's process, if it connects through a proxy.
+    """
 
     contender: Contender
     writer: Child
     database: str
     log: Path
+    round_trips: c_int64 | None = None
     written: int = 0
     rate: float = 0.0
 
@@ -116,8 +122,9 @@ def start_pipeline(contender: Contender, case: Case, server: str = "postgres") -
             url = make_url(url).set(drivername="postgresql").render_as_string(hide_password=False)
 
         log = stack.enter_context(NamedTemporaryFile(prefix="pillarbox-bench-")).name
+        round_trips = multiprocessing.RawValue(c_int64) if case.delay_ms else None
         settings = Worker(
-            database=stack.enter_context(delayed(url, case.delay_ms)),
+            database=stack.enter_context(delayed(url, case.delay_ms, round_trips)),
             queue=queue,
             log=log,
             is_async=contender.is_async,
@@ -135,7 +142,7 @@ def start_pipeline(contender: Contender, case: Case, server: str = "postgres") -
         worker = stack.enter_context(start_child("peer", config | {"worker": settings}, python=python))
         if contender == CELERY:
             stack.callback(worker.terminate)  # Killing the worker would leave its child processes running.
-        yield Pipeline(contender, writer, database, Path(log))
+        yield Pipeline(contender, writer, database, Path(log), round_trips)
 
 
 def _delete_keys(url: str, prefix: str) -> None:

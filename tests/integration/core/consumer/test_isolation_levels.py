@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only
 
-from pillarbox import Consumer, Received, RetryPolicy
+from pillarbox import Consumer, Received, RetryPolicy, separate_transaction
 from pillarbox.core.consumer.parking import failure_handling
 from pillarbox.core.consumer.parking.failure_handling import QUICK_CONFLICT_RETRIES
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
@@ -297,7 +297,8 @@ def test_conflict_at_the_commit_is_retried(
         attempts.append(received.attempt)
         total = session.scalar(read_total)
         if len(attempts) == 1:
-            request.execute(set_balance, {"id": 0, "total": request.scalar(read_total)})
+            with separate_transaction():
+                request.execute(set_balance, {"id": 0, "total": request.scalar(read_total)})
         session.execute(set_balance, {"id": 1, "total": total})
 
     @event.listens_for(getattr(strict.engine, "sync_engine", strict.engine), "commit")

@@ -116,7 +116,7 @@ def test_a_consumer_is_not_ready_while_a_handler_waits_on_a_silent_connection(
 ) -> None:
     monkeypatch.setattr(silent_connections, "SILENT_AFTER_SECONDS", 0.2)
     if direct.name == "mysql":  # There, the statements of other tests that use this server would count.
-        monkeypatch.setattr(silent_connections, "_has_slow_statement", lambda _: False)
+        monkeypatch.setattr(silent_connections, "has_slow_statement", lambda _: False)
     harness = ConsumerHarness(InMemory(), direct)
     consumer = harness.consumer(database=create_engine(direct.url.set(port=proxy.port)))
     monkeypatch.setattr(runtime_of(consumer), "database_for_probe", lambda: direct.url)  # as after a reconnect
@@ -148,8 +148,8 @@ def test_a_consumer_is_not_ready_while_a_handler_waits_on_a_silent_connection(
 def test_a_slow_statement_is_not_taken_for_a_silent_connection(direct: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(silent_connections, "SILENT_AFTER_SECONDS", 0.4)
     answers = list[bool]()
-    ask = silent_connections._has_slow_statement
-    monkeypatch.setattr(silent_connections, "_has_slow_statement", lambda c: answers.append(ask(c)) or answers[-1])
+    ask = silent_connections.has_slow_statement
+    monkeypatch.setattr(silent_connections, "has_slow_statement", lambda c: answers.append(ask(c)) or answers[-1])
     harness = ConsumerHarness(InMemory(), direct)
     consumer = harness.consumer()
     name = unique("lock")

@@ -249,7 +249,7 @@ def test_record_that_is_missing_or_that_another_process_has_finished_fails_the_a
             start_records(connection, consumer, started_ids)
             insert_records(connection, consumer, applied_ids)
 
-            with pytest.raises(HandlerEndedTransactionError, match="rolled back"):
+            with pytest.raises(HandlerEndedTransactionError, match="rolled back"), connection.begin_nested():
                 finish_records(connection, consumer, [*started_ids, last_id])
 
 

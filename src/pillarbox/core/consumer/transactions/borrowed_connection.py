@@ -8,8 +8,10 @@ from typing import Final, Self
 from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.exc import DBAPIError, OperationalError
 
+from pillarbox.brokers.greenlets import detect_monkey_patching
 from pillarbox.core.consumer.transactions.connection_pool import Borrower, OpenConnection
 from pillarbox.core.consumer.transactions.isolation import Isolation, level_error
+from pillarbox.core.inbox.deduplication_sql import QUALIFY_KEY
 from pillarbox.core.inbox.own_schema import pin_inbox_schema
 from pillarbox.core.inbox.transaction_guard import TransactionGuard
 from pillarbox.db.application.transaction_state import driver_of
@@ -21,6 +23,7 @@ from pillarbox.db.connections.network_timeouts import (
     set_server_timeouts,
 )
 from pillarbox.db.connections.pooler import disable_prepare_behind_pooler
+from pillarbox.db.connections.round_trips import CombinedStatements, add_commit_hook, calls_send_commit
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.error_translation import translate_error
 from pillarbox.db.inspection import check_schema
@@ -35,6 +38,23 @@ PING_AFTER_SECONDS: Final = 2.0
 """A pooled connection that was unused for this long is tested first. A server or a proxy may have closed it."""
 
 
+def copy_engine(engine: Engine) -> Engine:
+    """Return a copy for handlers: with timeouts, without a pool, and with the hook that `CombinedStatements` needs."""
+    copy = copy_engine_with_timeouts(engine)
+    if engine.dialect.driver == "psycopg":
+        copy.dialect = add_commit_hook(engine.dialect)
+    return copy
+
+
+def _combine_statements(connection: Connection) -> CombinedStatements | None:
+    qualify = connection.info.get(QUALIFY_KEY)
+    if qualify is None or not calls_send_commit(connection.dialect):
+        return None
+    if detect_monkey_patching():  # libpq would block all greenlets.
+        return None
+    return CombinedStatements(connection, qualify)
+
+
 class BorrowedConnection:
     """Holds the connection of one worker, and replaces it when it is broken, stale or in an unknown state.
 
@@ -45,7 +65,7 @@ class BorrowedConnection:
     @staticmethod
     def prepare_engine(engine: Engine) -> Engine:
         """Return the engine for a consumer. On a server, that is a copy with timeouts and without a pool."""
-        return copy_engine_with_timeouts(engine) if dialect_of(engine).has_server else engine
+        return copy_engine(engine) if dialect_of(engine).has_server else engine
 
     def __init__(self, engine: Engine, borrower: Borrower | None, handler_timeout: float | None) -> None:
         self.engine = engine
@@ -204,7 +224,7 @@ class BorrowedConnection:
             connection.close()
             raise
 
-        return OpenConnection(connection, guard, self.idle_timeout, isolation)
+        return OpenConnection(connection, guard, self.idle_timeout, isolation, _combine_statements(connection))
 
     def _open(self) -> Connection:
         try:

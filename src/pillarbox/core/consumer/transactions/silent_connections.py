@@ -54,7 +54,7 @@ class SilenceDetector:
 
         self._asked_at = now
         try:
-            is_slow = parking.read(_has_slow_statement)
+            is_slow = parking.read(has_slow_statement)
         except (SQLAlchemyError, OSError) as error:
             _log.debug("cannot list the server's statements: %s", describe_database_error(error))
             is_slow = False
@@ -65,7 +65,7 @@ class SilenceDetector:
         self.problem = _PROBLEM if is_silent else ""
 
 
-def _has_slow_statement(connection: Connection) -> bool:
+def has_slow_statement(connection: Connection) -> bool:
     """Return whether this user has such a statement. Both views show a user's own sessions without a privilege."""
     seconds = SILENT_AFTER_SECONDS / 2
     if dialect_of(connection) is POSTGRES:

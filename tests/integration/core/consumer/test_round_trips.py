@@ -1,0 +1,192 @@
+"""With psycopg 3, the inbox record's two steps share their round trips with BEGIN and COMMIT."""
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from sqlalchemy import Connection, Engine, NullPool, create_engine, event, text
+from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.orm import Session
+
+from pillarbox import Received, install
+from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
+from pillarbox.core.inbox.deduplication_sql import (
+    find_applied,
+    finish_records_by_commit,
+    start_records_with_lock_timeout,
+)
+from pillarbox.db.application.sessions import same_engine
+from pillarbox.db.connections.round_trips import PREPARE_AFTER
+from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
+from services.access import unique
+from tests.support.brokers.memory import InMemory
+from tests.support.consumer.any_driver import Service
+from tests.support.consumer.shared_database import shared_database
+from tests.support.frameworks.django_example import Project, run_script
+
+pytestmark = pytest.mark.services
+
+MANY = 3 * PREPARE_AFTER
+
+
+@pytest.fixture(scope="module")
+def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
+    with shared_database(request, "postgres", tmp_path_factory) as engine:
+        yield engine
+
+
+@pytest.fixture(params=[create_engine, create_async_engine])
+def service(request: pytest.FixtureRequest, database: Engine) -> Service:
+    return Service(ConsumerHarness(InMemory(), database), request.param(database.url, poolclass=NullPool))
+
+
+def get_driver(session: Session) -> Any:
+    return session.connection().connection.driver_connection
+
+
+def count_prepared_runs(session: Session) -> int:
+    sql = "SELECT sum(generic_plans + custom_plans) FROM pg_prepared_statements WHERE name LIKE 'pillarbox%'"
+    return int(session.scalar(text(sql)) or 0)
+
+
+def test_an_event_with_one_statement_takes_three_round_trips(service: Service, tmp_path: Path) -> None:
+    with (tmp_path / "trace").open("w") as trace:
+
+        def work(session: Session, event: Received[Thing]) -> None:
+            session.execute(text("SELECT 1"))
+            if event.payload.n == MANY - 3:  # By now, each statement is prepared.
+                get_driver(session).pgconn.trace(trace.fileno())
+            elif event.payload.n == MANY - 1:
+                get_driver(session).pgconn.untrace()
+
+        consumer = service.consume(service.consumer(work, workers=1), MANY)
+
+    assert (tmp_path / "trace").read_text().count("ReadyForQuery") == 2 * 3
+    assert service.harness.inbox_count(consumer) == MANY
+
+
+@pytest.mark.parametrize("event_id", ["it's", "back\\slash", "'); COMMIT; --", "100% ? $1 pillarbox_inbox_hold", "é€"])
+def test_a_value_that_looks_like_sql_is_recorded_exactly(database: Engine, event_id: str) -> None:
+    install(database)
+    name = unique("consumer")
+    with closing(InboxConnection(InboxConnection.prepare_engine(database))) as inbox:
+        connection = inbox.begin()
+        assert start_records_with_lock_timeout(connection, name, [event_id], inbox.idle_timeout) == {event_id}
+        finish_records_by_commit(connection, name, [event_id])
+        inbox.commit()
+
+    with database.connect() as connection:
+        assert find_applied(connection, name, [event_id]) == {event_id}
+
+
+@pytest.mark.parametrize("refuses", [False, True])
+def test_the_engines_commit_listener_runs_before_the_commit(service: Service, refuses: bool) -> None:
+    visible = list[list[str]]()
+
+    def before_commit(connection: Connection) -> None:
+        if connection.info.pop("has handled an event", False):
+            visible.append(service.harness.effects())
+            if refuses:
+                raise RuntimeError("refused")
+
+    def work(session: Session, received: Received[Thing]) -> None:
+        write_effect(session, received.id)
+        session.connection().info["has handled an event"] = True
+        engine = getattr(service.engine, "sync_engine", service.engine)
+        if not event.contains(engine, "commit", before_commit):  # as late as the outbox's own listeners
+            event.listen(engine, "commit", before_commit)
+
+    consumer = service.consume(service.consumer(work))
+
+    assert visible[0] == []
+    assert len(service.harness.effects()) == service.harness.inbox_count(consumer) == (0 if refuses else 1)
+
+
+def test_writes_after_a_rollback_through_the_driver_are_not_committed(service: Service) -> None:
+    def work(session: Session, event: Received[Thing]) -> None:
+        session.connection().connection.rollback()
+        write_effect(session, event.id)
+
+    consumer = service.consume(service.consumer(work))
+
+    assert (service.harness.effects(), service.harness.inbox_count(consumer)) == ([], 0)
+    (dead_letter,) = service.harness.dead_letters(consumer)
+    assert "PB-043" in dead_letter.error
+
+
+def test_the_first_step_is_prepared_again_after_a_duplicate(service: Service) -> None:
+    harness, runs = service.harness, list[int]()
+    consumer = service.consumer(lambda session, _event: runs.append(count_prepared_runs(session)), workers=1)
+    messages = [harness.message(n, key="k") for n in range(2 * MANY)]
+    harness.send(*messages[:MANY], messages[0], *messages[MANY:])
+    with consumer.start() as running:
+        harness.wait_until_finished(running, consumer, 2 * MANY + 1)
+
+    assert runs[MANY - 1] == runs[-1] == MANY - PREPARE_AFTER
+
+
+def test_no_attempt_fails_when_a_savepoint_has_discarded_the_prepared_statement(service: Service) -> None:
+    def work(session: Session, event: Received[Thing]) -> None:
+        write_effect(session, event.id)
+        if event.payload.n == MANY - 3:
+            session.begin_nested().rollback()
+            session.execute(text("DEALLOCATE ALL"))  # psycopg does this if it has prepared any statement.
+
+    consumer = service.consume(service.consumer(work, workers=1), MANY)
+
+    assert (len(service.harness.effects()), consumer.stats.retried, consumer.stats.database_unavailable) == (MANY, 0, 0)
+
+
+def test_the_applications_dialect_is_unchanged_and_still_identifies_its_engine(database: Engine) -> None:
+    engine = create_engine(database.url)
+    dialect_class = type(engine.dialect)
+    copy = InboxConnection.prepare_engine(engine)
+
+    assert type(engine.dialect) is dialect_class is not type(copy.dialect)
+    assert same_engine(engine, copy)
+    assert same_engine(copy, engine)
+    assert not same_engine(copy, database)
+    assert copy.dialect in {engine.dialect}
+
+
+COUNT_DJANGOS_ROUND_TRIPS = """
+import tempfile
+from django.db import connection, transaction
+from pillarbox import ConsumerSettings
+from pillarbox.frameworks.django import Consumer
+from shop.models import Reservation
+from shop.orders import place_order
+
+consumer = Consumer("stock", sources=["orders"], settings=ConsumerSettings(workers=1))
+calls, committed = [], []
+trace = tempfile.NamedTemporaryFile("r")
+
+@consumer.on("order.placed")
+def reserve(event):
+    calls.append(event.id)
+    Reservation.objects.create(order_id=event.aggregate[1])
+    if len(calls) == 1:
+        connection.connection.pgconn.trace(trace.fileno())
+    if len(calls) == 2:
+        connection.connection.pgconn.untrace()
+        transaction.on_commit(lambda: committed.append(Reservation.objects.count()))
+    if len(calls) == 3:
+        consumer.stop()
+
+call_command("migrate")
+for number in range(3):
+    place_order(number + 1)
+call_command("pillarbox", "relay", "--until-empty")
+consumer.run()
+print(f"round_trips={open(trace.name).read().count('ReadyForQuery')} {committed=} rows={Reservation.objects.count()}")
+"""
+
+
+@pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
+def test_a_django_handler_takes_three_round_trips_too(database_url: str, tmp_path: Path) -> None:
+    project = Project(tmp_path, database_url)
+    project.settings |= {"INSTALLED_APPS": ["shop", "pillarbox.frameworks.django"], "MIDDLEWARE": []}
+    output = run_script(project, COUNT_DJANGOS_ROUND_TRIPS)
+    assert "round_trips=3 committed=[2] rows=3" in output
