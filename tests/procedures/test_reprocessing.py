@@ -1,5 +1,7 @@
 """`pillarbox reprocess`. Each test deletes the period's rows of the ledger, and the command must restore them."""
 
+import re
+import shlex
 import subprocess
 import sys
 from datetime import UTC, datetime
@@ -16,7 +18,7 @@ from services.waiting import wait_until
 from tests.support.brokers.retention import delete_stored_messages
 from tests.support.cli.processes import Finished
 from tests.support.docs.procedures import Page
-from tests.support.docs.workload import KEYS, Workload, runs_on
+from tests.support.docs.workload import KEYS, Workload, ledger, runs_on
 
 ALWAYS = "2000-01-01"
 
@@ -166,6 +168,30 @@ def test_nothing_changes_unless_one_place_has_all_events(workload: Workload) -> 
 
     assert (refused.code, "PB-136" in refused.err, "The outbox: It lacks 1 of them" in refused.err) == (1, True, True)
     assert read_inbox(workload) == before
+
+
+@runs_on("rabbitmq", in_ci="rabbitmq")
+def test_the_advice_leads_from_the_consumers_own_database_to_a_resumed_consumer(workload: Workload) -> None:
+    name = workload.stock.name
+    workload.inbox = workload.create_database()
+    assert workload.run("init", "--part", "inbox").code == 0
+    ledger.create(workload.inbox.engine)
+    handle_rounds(workload)
+    paused = workload.run("pause", name, "--reason", "wrong totals", *workload.inbox_option)
+    undo_writes(workload)
+
+    refused = workload.run("reprocess", name, "--since", ALWAYS, "--yes", "--database", workload.inbox.url)
+    assert (refused.code, "No database with an outbox was given" in refused.err) == (1, True)
+    assert "--database URL" in refused.err
+    assert "--broker" not in refused.err  # RabbitMQ keeps no handled message.
+
+    status, resume = re.findall(r"`pillarbox ([^`]*)`", reprocess(workload).out)
+    assert f"resume  pillarbox {resume}" in paused.out
+    assert f"Consumer {name!r} is paused" in workload.run(*shlex.split(status)).out
+    assert workload.run(*shlex.split(resume)).code == 0
+
+    workload.work(workload.stock)
+    workload.assert_applied_once_in_order(workload.stock)
 
 
 @runs_on("database", in_ci="database")
