@@ -93,7 +93,7 @@ def measure_setup(setup: Setup, counts: Sequence[int], options: argparse.Namespa
     steps = []
     with (
         open_broker(setup) as broker,
-        open_stock_service(broker, "sleep", {"competing": setup.competing}) as service,
+        open_stock_service(broker, "sleep", {"competing": setup.competing, "workers": WORKERS}) as service,
     ):
         service.add_orders(options.events or choose_backlog(counts, options), keys=options.keys, sleep=options.sleep)
         for count in counts:
