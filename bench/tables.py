@@ -1,4 +1,4 @@
-"""Format figures with their range, and Markdown tables that say where each row was recorded."""
+"""Format figures with their range, and Markdown tables that give the command and the hardware of each row."""
 
 from __future__ import annotations
 
@@ -71,27 +71,43 @@ def markdown_table(headings: Row, rows: Iterable[Row]) -> str:
 
 
 def recorded_table(headings: Row, summaries: Sequence[Summary], rows_of: Callable[[Summary], Iterable[Row]]) -> str:
-    """Return a table with a note about its recording. If the recordings differ, each row refers to its own note."""
-    notes = list(dict.fromkeys(map(describe_recording, summaries)))
-    marks = {note: f"<sup>{number}</sup>" if len(notes) > 1 else "" for number, note in enumerate(notes, 1)}
+    """Return a table with its commands and hardware. If the conditions differ, each row refers to its own note."""
+    groups = _group_by_conditions(summaries)
+    marks = {note: f"<sup>{number}</sup>" if len(groups) > 1 else "" for number, note in enumerate(groups, 1)}
 
     rows = []
     for summary in summaries:
-        mark = marks[describe_recording(summary)]
+        mark = marks[_describe_conditions(summary)]
         for label, *cells in rows_of(summary):
             marked_label = label + mark if label else label
             rows.append((marked_label, *cells))
 
-    footnotes = [f"{mark} {note}".strip() for note, mark in marks.items()]
+    footnotes = [f"{marks[note]} {describe_recordings(group)}".strip() for note, group in groups.items()]
     return "\n\n".join([markdown_table(headings, rows), *footnotes])
 
 
-def describe_recording(summary: Summary) -> str:
+def describe_recordings(summaries: Sequence[Summary]) -> str:
+    """Return the hardware and the commands of these results. Their dates and commits stay in ``bench/results``."""
+    notes = []
+    for conditions, group in _group_by_conditions(summaries).items():
+        commands = [f"`python -m bench {summary['arguments']}`" for summary in group if "arguments" in summary]
+        label = "Commands" if len(commands) > 1 else "Command"
+        notes.append(f"{conditions} {label}: {', '.join(commands)}." if commands else conditions)
+    return "\n\n".join(notes)
+
+
+def _group_by_conditions(summaries: Sequence[Summary]) -> dict[str, list[Summary]]:
+    groups: dict[str, list[Summary]] = {}
+    for summary in summaries:
+        groups.setdefault(_describe_conditions(summary), []).append(summary)
+    return groups
+
+
+def _describe_conditions(summary: Summary) -> str:
     machine = summary["machine"]
     rounds = _count_rounds(summary)
-    note = f"{rounds} rounds, recorded" if rounds > 1 else "Recorded"
-    note += f" on {machine['at'][:10]} at commit {summary.get('commit', 'unknown')},"
-    note += f" with {machine['cores']} cores ({name_processor(summary)})."
+    note = f"{rounds} rounds" if rounds > 1 else "Measured"
+    note += f" on {machine['cores']} cores ({name_processor(summary)})."
     if machine["busy_before"] > MAX_IDLE_UTILIZATION:
         note += f" The CPU was already {machine['busy_before']:.0%} busy."
     return note

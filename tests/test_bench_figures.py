@@ -8,6 +8,7 @@ import pytest
 
 from bench.__main__ import parser
 from bench.commands.figures import render_files, render_sections, render_sizing_sections, replace_figures
+from bench.commands.lab import read_tables
 from bench.commands.record import RESULTS, load_results
 from bench.peers.report import read_latency_ratio
 from bench.readme import render_speed
@@ -63,6 +64,19 @@ def test_a_latency_ratio_has_the_range_of_its_rounds_against_the_best_library() 
     assert f"{read_latency_ratio({'median': medians, 'rounds': rounds}, 'p50_ms'):.1f}" == "2.0 (1.0–3.0)"
 
 
+def test_the_command_of_every_recorded_result_is_shown() -> None:
+    results = load_results()
+    pages = "".join(render_files(results).values())
+
+    assert [run.name for run in RUNS if run.name in results and f"`python -m bench {run.arguments}`" not in pages] == []
+
+
+def test_only_the_tables_of_results_are_kept_from_a_lab_report() -> None:
+    report = "# Report\n\nStarted.\n\n## Sending\n\n| a |\n| b |\n\n## Consuming\n\n| c |\n\n### W1-S1\n\n| port |\n"
+
+    assert read_tables(report) == [["| a |", "| b |"], ["| c |"]]
+
+
 def test_new_figures_replace_the_old_ones() -> None:
     page = "a <!-- figures: idle -->{}<!-- end --> b"
 
@@ -105,18 +119,19 @@ def test_each_figure_is_shown_under_its_guarantee(case: str, guarantees: dict[st
     assert guarantees.items() <= dict(re.findall(r"\| ([^|]+)<br>\*(.+?)\*", table)).items()
 
 
-def test_each_row_names_its_own_recording_and_duration() -> None:
-    old = handlers_result("empty", [1], [1]) | {"target_seconds": 1.5}
-    new = handlers_result("wait", [1], [1]) | {"shortest_seconds": 10.9, "commit": "bbb"}
+def test_each_row_names_its_own_command_hardware_and_duration() -> None:
+    old = handlers_result("empty", [1], [1]) | {"target_seconds": 1.5, "arguments": "handlers empty"}
+    new = handlers_result("wait", [1], [1]) | {"shortest_seconds": 10.9, "arguments": "handlers wait"}
     new["machine"] = MACHINE | {"processor": "Fast", "cores": 8, "busy_before": 0.9}
 
     assert render_sections({"old": old, "new": new})["handlers"].splitlines()[2:] == [
         "| Empty handler<sup>1</sup> | 1 | - | 1 | - | - | about 1.5 |",
         "| Waits 50 ms<sup>2</sup> | 1 | - | 1 | - | - | at least 10 |",
         "",
-        "<sup>1</sup> Recorded on 2026-01-02 at commit aaa, with 2 cores (Slow).",
+        "<sup>1</sup> Measured on 2 cores (Slow). Command: `python -m bench handlers empty`.",
         "",
-        "<sup>2</sup> Recorded on 2026-01-02 at commit bbb, with 8 cores (Fast). The CPU was already 90% busy.",
+        "<sup>2</sup> Measured on 8 cores (Fast). The CPU was already 90% busy."
+        " Command: `python -m bench handlers wait`.",
     ]
 
 

@@ -18,11 +18,12 @@ from bench.peers import report
 from bench.processes.child import CHECKOUT
 from bench.readme import render_speed
 from bench.runs import Summary
-from bench.tables import NOT_RECORDED, Figure, Results, Row, describe_recording, markdown_table, recorded_table
+from bench.tables import NOT_RECORDED, Figure, Results, Row, describe_recordings, markdown_table, recorded_table
 
 PAGE = CHECKOUT / "docs" / "internals" / "benchmarks.md"
 IMAGES = CHECKOUT / "docs" / "images"
 END = "<!-- end -->"
+_HANDLERS = "../internals/benchmarks.md#the-database-broker"
 SERVERS = {
     "postgres": "PostgreSQL",
     "mysql": "MySQL",
@@ -203,9 +204,8 @@ def render_sizing_sections(results: Results) -> dict[str, str]:
     for section, describe in (("event", sizing.describe_event), ("day", sizing.describe_day)):
         columns = [*map(describe, summaries)]
         labels = columns[0] if columns else ()
-        sections[section] = markdown_table(
-            headings, ((label, *(column[label] for column in columns)) for label in labels)
-        )
+        table = markdown_table(headings, ((label, *(column[label] for column in columns)) for label in labels))
+        sections[section] = f"{table}\n\n{describe_recordings(summaries)}" if summaries else table
 
     return sections
 
@@ -215,7 +215,7 @@ def render_capacity(results: Results) -> str:
     if "handlers-session" not in results:
         return NOT_RECORDED
     rate = handlers_report.read_figures(results["handlers-session"])["Pillarbox, sync"].value
-    return f"With one INSERT per event, a process handles **{rate:,.0f} events per second**."
+    return f"With one INSERT per event, a process handles **{rate:,.0f} events per second** in the [benchmark]({_HANDLERS})."
 
 
 def _of_kind(results: Results, kind: str) -> list[Summary]:
@@ -252,8 +252,7 @@ def _week(summaries: list[Summary]) -> str:
     labels = columns[0] if columns else ()
     table = markdown_table(headings, ((label, *(column[label] for column in columns)) for label in labels))
 
-    notes = dict.fromkeys(map(describe_recording, summaries))
-    return "\n\n".join([table, *notes])
+    return f"{table}\n\n{describe_recordings(summaries)}" if summaries else table
 
 
 def _web(summary: Summary) -> str:
@@ -261,7 +260,7 @@ def _web(summary: Summary) -> str:
     rate = summary["requests_per_second"]
     seconds = summary["seconds"]
     return (
-        f"{table} A round lasts {seconds:g} s, at {rate:g} requests per second."
+        f"{table}\n\nA round lasts {seconds:g} s, at {rate:g} requests per second."
         f" A row's percentiles cover the {round(rate * seconds) * summary['rounds']:,} requests of all its rounds."
     )
 
@@ -345,12 +344,13 @@ def _orders(summary: Summary) -> Iterator[Row]:
 
 
 def _lab(summary: Summary) -> str:
-    not_run = f" The report marks {summary['not_run']} more as not run." if summary["not_run"] else ""
-    return (
-        "Read the report in [English](../lab-report/report.html) or [Chinese](../lab-report/report.zh.html), or"
-        f" `lab/REPORT.md` in the repository. For {_route(summary)}, {summary['measured']} experiments ran with"
-        f" {summary['events']} events each, and all had the expected result.{not_run}\n\n{describe_recording(summary)}"
+    not_run = f" Another {summary['not_run']} did not run." if summary["not_run"] else ""
+    introduction = (
+        f"For {_route(summary)}, {summary['measured']} experiments ran with {summary['events']} events each,"
+        f" and all had the expected result.{not_run}"
     )
+    tables = ("\n".join(lines) for lines in summary["tables"])
+    return "\n\n".join([introduction, *tables, describe_recordings([summary])])
 
 
 def _relays(summary: Summary) -> Iterator[Row]:

@@ -1,4 +1,4 @@
-"""Run the fault lab on MySQL and Kafka with Debezium, for the report that the documentation links to.
+"""Run the fault lab on MySQL and Kafka with Debezium, for the two tables that the documentation shows.
 
 RocketMQ is included after ``python -m services up rocketmq``. ``--publish`` requires it.
 """
@@ -22,26 +22,23 @@ from services.connect import Connect
 from services.layout import Layout
 
 OUTPUT = CHECKOUT / ".bench" / "lab"
-PUBLISHED_FILES = {
-    "report.html": CHECKOUT / "docs/lab-report/report.html",
-    "report.zh.html": CHECKOUT / "docs/lab-report/report.zh.html",
-    "report.md": CHECKOUT / "lab/REPORT.md",
-}
 
 
 def add_parser(commands: Any) -> None:
     parser: argparse.ArgumentParser = commands.add_parser("lab", help="run the fault lab", description=__doc__)
     parser.add_argument("--events", type=int, default=5, help="events per cell")
     parser.add_argument("--strategies", nargs="+", default=(), metavar="ID", help="default: all")
-    parser.add_argument("--publish", action="store_true", help="copy the report into the documentation")
+    parser.add_argument(
+        "--publish", action="store_true", help="require every strategy, as the documentation's tables do"
+    )
     parser.set_defaults(run=run, table=format_table)
 
 
 def run(options: argparse.Namespace) -> Summary:
-    """Return the numbers of cells. Raise CalledProcessError if a cell fails or has an unexpected result."""
+    """Return the tables of results. Raise CalledProcessError if a cell fails or has an unexpected result."""
     settings = read_settings()
     if options.publish and not settings.get(f"{PREFIX}ROCKETMQ"):
-        raise SystemExit("The published report needs RocketMQ. Start it with: python -m services up rocketmq")
+        raise SystemExit("The published tables need RocketMQ. Start it with: python -m services up rocketmq")
 
     needs_debezium = not options.strategies or "S6" in options.strategies
     arguments = {
@@ -60,10 +57,6 @@ def run(options: argparse.Namespace) -> Summary:
         shutil.rmtree(OUTPUT)
     OUTPUT.mkdir(parents=True)
     subprocess.run(command, stdout=sys.__stderr__, check=True)
-    if options.publish:
-        for name, target in PUBLISHED_FILES.items():
-            target.parent.mkdir(exist_ok=True)
-            shutil.copyfile(OUTPUT / name, target)
 
     cells = load_run(OUTPUT).cells
     return {
@@ -72,8 +65,15 @@ def run(options: argparse.Namespace) -> Summary:
         "events": options.events,
         "measured": sum(cell.ran for cell in cells),
         "not_run": sum(isinstance(cell.plan, NotRun) for cell in cells),
+        "tables": read_tables((OUTPUT / "report.md").read_text(encoding="utf-8")),
         "machine": machine.facts(),
     }
+
+
+def read_tables(report: str) -> list[list[str]]:
+    """Return the lines of the report's tables of results, which precede the details of the first cell."""
+    overview = report.partition("\n### ")[0]
+    return [block.splitlines() for block in overview.split("\n\n") if block.startswith("| ")]
 
 
 def format_table(summary: Summary) -> str:

@@ -109,9 +109,12 @@ def _git(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 def load_results() -> dict[str, Summary]:
-    """Load the recorded results by name, in the order of ``RUNS``."""
-    paths = (RESULTS / f"{benchmark.name}.json" for benchmark in RUNS)
-    return {path.stem: json.loads(path.read_text()) for path in paths if path.exists()}
+    """Load the recorded results by name, in the order of ``RUNS``. Each gets its command's ``arguments``."""
+    return {
+        benchmark.name: json.loads(path.read_text()) | {"arguments": benchmark.arguments}
+        for benchmark in RUNS
+        if (path := RESULTS / f"{benchmark.name}.json").exists()
+    }
 
 
 def format_table(summary: dict[str, Any]) -> str:

@@ -24,7 +24,7 @@ from bench import machine
 from bench.peers.contenders import install_peers
 from bench.runs import Summary
 from bench.servers import find_server, log_progress
-from bench.tables import NOT_RECORDED, Figure, Row, describe_recording, markdown_table
+from bench.tables import NOT_RECORDED, Figure, Row, describe_recordings, markdown_table
 from bench.task_relays import PEER, RELAY, Side, measure_backlog, measure_latencies, open_queue, store_backlog
 from services.access import unique
 
@@ -199,4 +199,4 @@ def format_table(summary: Summary) -> str:
 
 
 def render_tables(summary: Summary) -> str:
-    return f"{format_table(summary)}\n\n{describe_recording(summary)}"
+    return f"{format_table(summary)}\n\n{describe_recordings([summary])}"
