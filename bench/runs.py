@@ -67,7 +67,6 @@ RUNS = (
     Run("scenarios-recovery", "scenarios recovery", 650),
     Run("scenarios-slow-retries", "scenarios slow-retries", 20),
     Run("scenarios-busy-key", "scenarios busy-key", 20),
-    Run("scenarios-round-trips", "scenarios round-trips", 20),
     Run("scenarios-one-key", "scenarios one-key", 45),
     Run("history-postgres", f"history --database postgres {_HISTORY}", 360),
     Run("history-mysql", f"history --database mysql {_HISTORY}", 600),

@@ -23,7 +23,6 @@ from bench.tables import NOT_RECORDED, Figure, Results, Row, describe_recordings
 PAGE = CHECKOUT / "docs" / "internals" / "benchmarks.md"
 IMAGES = CHECKOUT / "docs" / "images"
 END = "<!-- end -->"
-_HANDLERS = "../internals/benchmarks.md#the-database-broker"
 SERVERS = {
     "postgres": "PostgreSQL",
     "mysql": "MySQL",
@@ -62,7 +61,6 @@ SCENARIOS = {
     "recovery": "A called service is down for {seconds:g} s, while 2 events/s arrive",
     "slow-retries": "The retries of 20 events each take 30 s",
     "busy-key": "One key gets 600 events that take 100 ms each",
-    "round-trips": "A relay and three consumers handle 9.3 events/s",
     "one-key": "One key has a backlog for at least {seconds:g} s, with a {delay_ms:g} ms network",
 }
 SCENARIO_METRICS = {
@@ -70,7 +68,6 @@ SCENARIO_METRICS = {
     "failed_calls": ("Failed calls", ",.0f"),
     "median_wait_seconds": ("Median wait of other keys, s", ".2f"),
     "longest_wait_seconds": ("Longest wait of other keys, s", ".2f"),
-    "round_trips_per_event": ("Database round trips per event", ".1f"),
     "events_per_second": ("Events/s", ",.0f"),
 }
 ORDER_TOTALS = {
@@ -215,7 +212,8 @@ def render_capacity(results: Results) -> str:
     if "handlers-session" not in results:
         return NOT_RECORDED
     rate = handlers_report.read_figures(results["handlers-session"])["Pillarbox, sync"].value
-    return f"With one INSERT per event, a process handles **{rate:,.0f} events per second** in the [benchmark]({_HANDLERS})."
+    link = "[benchmark](../internals/benchmarks.md#the-database-broker)"
+    return f"With one INSERT per event, a process handles **{rate:,.0f} events per second** in the {link}."
 
 
 def _of_kind(results: Results, kind: str) -> list[Summary]:
@@ -355,7 +353,10 @@ def _lab(summary: Summary) -> str:
 
 def _relays(summary: Summary) -> Iterator[Row]:
     label = f"Relay, {_route(summary)}{', one key' if summary.get('keys') == 1 else ''}"
-    yield _comparison(label, *(Figure.median_of(summary[side]["rates"]) for side in ("product", "raw")))
+    _, *rates, ratio = _comparison(label, *(Figure.median_of(summary[side]["rates"]) for side in ("product", "raw")))
+    if summary["broker"] == "kafka" and summary.get("keys") != 1:
+        rates = ["-", "-"]  # The comparison with Debezium has this route's rate.
+    yield label, *rates, ratio
     if "unordered" in summary:
         yield f"{label}, `ordered=False`", f"{Figure.median_of(summary['unordered']['rates']):,.0f}", "-", "-"
 
