@@ -1,24 +1,36 @@
-"""Publish a row whenever the links of its many-to-many field change.
+"""Publish a row whenever the links of its many-to-many relation change.
 
 Django sends no signal for direct writes to ``Product.tags.through``. So this module adapts that model, through which
-``add``, ``remove``, ``set`` and ``clear`` also write.
+``add``, ``remove``, ``set`` and ``clear`` also write. A link's *owners* are the rows whose events include it: the row
+at one of its ends, or both.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from django.db import router, transaction
-from django.db.models import Model, QuerySet
+from django.db.models import ManyToManyRel, Model, QuerySet
 
 from pillarbox.errors import ConfigError, UnpublishableWriteError
-from pillarbox.frameworks.django.change_events import all_rows, lock_rows, publish_rows, take_sqlite_lock
+from pillarbox.frameworks.django.change_events import (
+    all_rows,
+    get_published_model,
+    lock_rows,
+    publish_rows,
+    take_sqlite_lock,
+)
 from pillarbox.frameworks.django.private_django import clear_results
 
 
-def watch_links(field: Any) -> None:
+def watch_links(relation: Any) -> None:
+    """Publish the rows of the model that has this relation: a many-to-many field, or the reverse side of one."""
+    is_reverse = isinstance(relation, ManyToManyRel)
+    field = relation.field if is_reverse else relation
     through = field.remote_field.through
     if not through._meta.auto_created:
         raise ConfigError(
@@ -26,7 +38,8 @@ def watch_links(field: Any) -> None:
             fix=f"Remove it from publish_with and from to_event. Add PublishesChanges to {through.__name__} instead.",
         )
 
-    through.owner_field = through._meta.get_field(field.m2m_field_name())
+    owner = through._meta.get_field(field.m2m_reverse_field_name() if is_reverse else field.m2m_field_name())
+    through.owner_fields = sorted({owner, *getattr(through, "owner_fields", ())})  # One order of locks everywhere.
     through.save_base = _save_link
     through.delete = _delete_link
     through._meta.local_managers.clear()
@@ -39,7 +52,8 @@ class LinkQuerySet(QuerySet):  # type: ignore[type-arg]
         if kwargs.get("update_conflicts"):
             raise _refuse_update(self.model)
 
-        with _publish_owners(self.model, self.select_for_update().db, map(_get_owner_key, links)):
+        alias = self.select_for_update().db
+        with _publish_owners(self.model, alias, lambda owner: [_get_owner_key(link, owner) for link in links]):
             return super().bulk_create(links, *args, **kwargs)
 
     def delete(self) -> tuple[int, dict[str, int]]:
@@ -50,7 +64,7 @@ class LinkQuerySet(QuerySet):  # type: ignore[type-arg]
     delete.queryset_only = True  # type: ignore[attr-defined]
 
     def update(self, **values: Any) -> int:
-        if self.model.owner_field in map(self.model._meta.get_field, values):
+        if any(self.model._meta.get_field(name) in self.model.owner_fields for name in values):
             raise _refuse_update(self.model)
 
         with _publish_matches(self) as links:
@@ -61,52 +75,59 @@ class LinkQuerySet(QuerySet):  # type: ignore[type-arg]
 
 @contextmanager
 def _publish_matches(links: Any) -> Iterator[Any]:
-    alias, name = links.select_for_update().db, links.model.owner_field.attname
-    with _publish_owners(links.model, alias, links.using(alias).values_list(name, flat=True)) as keys:
+    alias = links.select_for_update().db
+    matches = links.using(alias)
+    with _publish_owners(links.model, alias, lambda owner: matches.values_list(owner.attname, flat=True)) as keys:
         # A link that another row gets after the lock must not change without an event.
-        yield links.using(alias).filter(**{f"{name}__in": keys})
+        yield matches.filter(**{f"{owner.attname}__in": keys[owner] for owner in keys})
 
     clear_results(links)
 
 
 def _save_link(link: Any, **kwargs: Any) -> None:
     alias = kwargs.get("using") or router.db_for_write(type(link), instance=link)
-    with _publish_owners(type(link), alias, _find_owner_keys(link, alias)):
+    with _publish_owners(type(link), alias, partial(_find_owner_keys, link, alias)):
         Model.save_base(link, **kwargs)
 
 
 def _delete_link(link: Any, using: str | None = None, keep_parents: bool = False) -> tuple[int, dict[str, int]]:
     alias = using or router.db_for_write(type(link), instance=link)
-    with _publish_owners(type(link), alias, _find_owner_keys(link, alias)):
+    with _publish_owners(type(link), alias, partial(_find_owner_keys, link, alias)):
         return Model.delete(link, alias, keep_parents)
 
 
-def _get_owner_key(link: Any) -> Any:
-    owner = link.owner_field
+def _get_owner_key(link: Any, owner: Any) -> Any:
     key = getattr(link, owner.attname)
     if key is None and owner.is_cached(link):  # The row was saved after it was assigned to the link.
         key = getattr(link, owner.name).pk
     return owner.to_python(key)
 
 
-def _find_owner_keys(link: Any, alias: str) -> Iterator[Any]:
+def _find_owner_keys(link: Any, alias: str, owner: Any) -> Iterator[Any]:
     """Yield the key of the row that the link names, and of the row that it belongs to in the database."""
-    yield _get_owner_key(link)
+    yield _get_owner_key(link, owner)
     if link.pk is not None:
-        yield from all_rows(type(link), alias).filter(pk=link.pk).values_list(link.owner_field.attname, flat=True)
+        yield from all_rows(type(link), alias).filter(pk=link.pk).values_list(owner.attname, flat=True)
 
 
 @contextmanager
-def _publish_owners(through: Any, alias: str, lazy_keys: Iterable[Any]) -> Iterator[list[Any]]:
+def _publish_owners(
+    through: Any, alias: str, find_keys: Callable[[Any], Iterable[Any]]
+) -> Iterator[dict[Any, set[Any]]]:
     """Lock the rows, let the caller change their links, and publish them. The keys are read in the transaction."""
-    model = through.owner_field.related_model
     with transaction.atomic(alias):
-        take_sqlite_lock(model, alias)
-        keys = sorted(set(lazy_keys) - {None})
+        take_sqlite_lock(through, alias)
+        keys = {owner: set(find_keys(owner)) - {None} for owner in through.owner_fields}
+        keys_by_model: defaultdict[Any, set[Any]] = defaultdict(set)
+        for owner in keys:
+            keys_by_model[get_published_model(owner.related_model)] |= keys[owner]
+
         # On MySQL, inserting a link takes a shared lock on the row. Two transactions with one would deadlock later.
-        lock_rows(model, alias, keys)
+        for model, model_keys in keys_by_model.items():
+            lock_rows(model, alias, sorted(model_keys))
         yield keys
-        publish_rows(model, alias, keys)
+        for model, model_keys in keys_by_model.items():
+            publish_rows(model, alias, sorted(model_keys))
 
 
 def _refuse_update(through: Any) -> UnpublishableWriteError:

@@ -73,3 +73,27 @@ class Coupon(PublishesChanges, models.Model):
 
     def to_event(self, deleted):
         return describe(self, deleted, percent=self.percent)
+
+
+class PublishesLinks(PublishesChanges):
+    def to_event(self, deleted):
+        return describe(self, deleted, **({} if deleted else self.values()))
+
+    def values(self):
+        return {name: sorted(row.pk for row in getattr(self, name).all()) for name in self.publish_with}
+
+
+class Member(PublishesLinks, models.Model):
+    follows = models.ManyToManyField("self", symmetrical=False, related_name="followers")
+
+    publish_with = ("newsletter_set", "clubs", "follows", "followers")
+
+
+class Newsletter(models.Model):
+    members = models.ManyToManyField(Member)
+
+
+class Club(PublishesLinks, models.Model):
+    members = models.ManyToManyField(Member, related_name="clubs", related_query_name="club")
+
+    publish_with = ("members",)
