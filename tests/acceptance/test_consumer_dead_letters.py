@@ -116,8 +116,8 @@ def test_replay_and_discard_change_only_the_selected_dead_letters_of_one_consume
     assert shop.rows("SELECT consumer, event_id FROM pillarbox_inbox_event") == [("stock", "b-1")]
     audit = shop.rows("SELECT event_id, action, acted_by, reason, error FROM pillarbox_inbox_repair ORDER BY seq")
     assert audit == [
-        ("A-1", "replay", "ann", "fixed", "KeyError: 1"),
-        ("b-1", "discard", "bo", "spam", "ValueError: 2"),
+        ("A-1", "replay", "ann", "fixed", "KeyError"),
+        ("b-1", "discard", "bo", "spam", "ValueError"),
     ]
     assert [row["acted_by"] for row in run("failures", "show", "A-1", "--json").json["repairs"]] == ["ann"]
 

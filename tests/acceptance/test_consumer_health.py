@@ -215,7 +215,7 @@ def test_a_restart_does_not_end_the_finding_about_a_consumer_that_cannot_start(
 
 @pytest.mark.parametrize("pipeline", [PAIRS[0]], indirect=True)
 def test_a_consumer_works_without_its_heartbeat(pipeline: Pipeline) -> None:
-    pipeline.sql("DROP TABLE pillarbox_inbox_consumer")
+    pipeline.sql("CREATE TRIGGER refuse BEFORE INSERT ON pillarbox_inbox_consumer BEGIN SELECT RAISE(ABORT, 'no'); END")
     pipeline.order(2)
     pipeline.relay()
     with pipeline.consuming():
