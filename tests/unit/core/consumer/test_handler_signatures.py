@@ -222,11 +222,12 @@ def test_unknown_broker_scheme_is_rejected_when_the_consumer_is_created() -> Non
 
 
 @pytest.mark.parametrize("decorator", ["on", "on_batch"])
-def test_decorator_without_an_event_type_is_rejected(consumer: Consumer, decorator: str) -> None:
-    def reserve(event: Received[OrderCreated]) -> None: ...
+def test_bare_decorator_is_rejected_if_the_annotation_names_no_event_type(consumer: Consumer, decorator: str) -> None:
+    def on(event: Received) -> None: ...
+    def on_batch(events: list[Received]) -> None: ...
 
-    with pytest.raises(InvalidHandlerError, match=rf"reserve.*\n?.*@consumer\.{decorator}\(EventType\)"):
-        getattr(consumer, decorator)(reserve)
+    with pytest.raises(InvalidHandlerError, match=rf"@consumer\.{decorator}\("):
+        getattr(consumer, decorator)({"on": on, "on_batch": on_batch}[decorator])
 
 
 def test_batch_handler_must_take_a_list(consumer: Consumer) -> None:
