@@ -17,9 +17,7 @@ REFERENCE = ROOT / "docs" / "reference"
 DETAILS = ("databases", "debezium", "limits", "monitoring", "processes", "retention", "security")
 # The runbooks have their own test.
 PAGES = [
-    *sorted(
-        page for page in OPERATIONS.glob("*.md") if page.name != "runbooks.md"
-    ),
+    *sorted(page for page in OPERATIONS.glob("*.md") if page.name != "runbooks.md"),
     *(REFERENCE / f"{name}.md" for name in DETAILS),
 ]
 
