@@ -21,7 +21,9 @@ from pillarbox.frameworks.django.guards import is_atomic
 _ALIAS_ATTRIBUTE: Final = "pillarbox_commits_on"  # Of `Model._state`: the database on which save() commits by itself.
 
 # A receiver may call a task outside a transaction, and a task that runs at once has its own transactions.
-_TASK_MODULES: Final = (
+# It may also write a model with `PublishesChanges`, whose event commits with that write.
+_INDEPENDENT_MODULES: Final = (
+    "pillarbox.frameworks.django.change_events",
     "pillarbox.frameworks.django.celery",
     "pillarbox.frameworks.django.task_backend",
     "celery.app.trace",
@@ -55,7 +57,7 @@ def _find_saved_instances() -> Iterator[Model]:
     is_in_receiver = False
     frame = inspect.currentframe()
     while frame is not None:
-        if frame.f_globals.get("__name__", "").startswith(_TASK_MODULES):
+        if frame.f_globals.get("__name__", "").startswith(_INDEPENDENT_MODULES):
             return
 
         if frame.f_code.co_qualname == "Signal.send":
