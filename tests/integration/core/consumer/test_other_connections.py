@@ -134,6 +134,7 @@ def test_reads_and_other_databases_are_allowed(service: Service, tmp_path: Path)
             second.execute(text("RESET ROLE" if service.engine.name == "postgresql" else "DO 1"))
             second.execute(select(func.length(Note.note)))
             second.execute(text("SELECT 'a; delete it' /* ; update it */;"))
+            second.execute(text("WITH actions AS (SELECT 'delete' AS name) SELECT name FROM actions"))
             second.execute(text(f"EXPLAIN DELETE FROM {Note.__table__}"))
         with create_engine(f"sqlite:///{tmp_path}/other.db", poolclass=NullPool).begin() as connection:
             connection.exec_driver_sql("CREATE TABLE log (n INT)")
