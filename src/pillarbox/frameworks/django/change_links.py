@@ -21,6 +21,7 @@ from pillarbox.frameworks.django.change_events import (
     all_rows,
     get_published_model,
     lock_rows,
+    pack_keys,
     publish_rows,
     take_sqlite_lock,
 )
@@ -79,7 +80,8 @@ def _publish_matches(links: Any) -> Iterator[Any]:
     matches = links.using(alias)
     with _publish_owners(links.model, alias, lambda owner: matches.values_list(owner.attname, flat=True)) as keys:
         # A link that another row gets after the lock must not change without an event.
-        yield matches.filter(**{f"{owner.attname}__in": keys[owner] for owner in keys})
+        locked = {f"{owner.attname}__in": pack_keys(owner.related_model, alias, keys[owner]) for owner in keys}
+        yield matches.filter(**locked)
 
     clear_results(links)
 

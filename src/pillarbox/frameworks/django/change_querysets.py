@@ -10,7 +10,14 @@ from django.db import connections, transaction
 from django.db.models import AutoField, Manager, Q, QuerySet, UniqueConstraint
 
 from pillarbox.errors import UnpublishableWriteError
-from pillarbox.frameworks.django.change_events import all_rows, for_update, publish_rows, split, take_sqlite_lock
+from pillarbox.frameworks.django.change_events import (
+    all_rows,
+    for_update,
+    pack_keys,
+    publish_rows,
+    split,
+    take_sqlite_lock,
+)
 from pillarbox.frameworks.django.private_django import clear_results, get_queryset_class
 
 _CONDITIONS_PER_QUERY: Final = 200  # SQLite limits the depth of an expression.
@@ -35,7 +42,8 @@ class PublishingQuerySet(QuerySet):  # type: ignore[type-arg]
         with transaction.atomic(alias):
             keys = _lock_matches(self.using(alias))
             # A row that begins to match after the lock must not change without an event.
-            count = super(PublishingQuerySet, self.using(alias).filter(pk__in=keys)).update(**values)
+            locked = self.using(alias).filter(pk__in=pack_keys(self.model, alias, keys))
+            count = super(PublishingQuerySet, locked).update(**values)
             if count:
                 publish_rows(self.model, alias, keys)
 
