@@ -332,6 +332,21 @@ def test_each_call_that_a_task_makes_to_a_function_with_once_runs(app, engine):
 
 
 @pytest.mark.filterwarnings("ignore:Exception raised outside body")
+def test_a_task_with_once_is_told_to_send_another_instead_of_calling_it(postgres_url, pillarbox_outbox):
+    with installed_engine(postgres_url) as engine, application(engine, UNREACHABLE_BROKER) as app:
+
+        @app.task(shared=False)
+        @once("maths")
+        def forward(session, directly):
+            return app.tasks["double"].run(1) if directly else delay(session, app.tasks["double"], 1)
+
+        with pytest.raises(errors.SecondConnectionError, match="send it as a task"):
+            run_as_worker(forward, True)
+        assert logged_work(engine) == []
+        assert run_as_worker(forward, False) == pillarbox_outbox.one().id
+
+
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
 def test_without_a_result_backend_ignore_commits_unless_it_must_stop_a_chain(app, engine):
     @app.task(shared=False)
     @once("stock")
