@@ -241,7 +241,7 @@ def test_batch_handler_must_take_a_list(consumer: Consumer) -> None:
 
 
 def test_unknown_broker_option_is_reported(consumer: Consumer) -> None:
-    with pytest.raises(InvalidConsumerError, match=r"leese.*database://.*docs/guides"):
+    with pytest.raises(InvalidConsumerError, match=r"leese.*database://.*docs/reference/brokers"):
         make_source("database+sqlite:///log.db", "stock", ["orders"], {"leese": 3})
 
 
