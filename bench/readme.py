@@ -34,8 +34,8 @@ _HANDLERS = {
         "zh": "处理函数：通过 session 执行一条 INSERT，事件/秒",
     },
     "handlers-network": {
-        "en": "The same with a {delay_ms:g} ms network (5 connections against PgQueuer's 15)",
-        "zh": "同上，网络延迟 {delay_ms:g} ms（默认配置下，Pillarbox 使用 5 个连接，PgQueuer 使用 15 个）",
+        "en": "The same with a {delay_ms:g} ms network",
+        "zh": "同上，网络延迟 {delay_ms:g} ms",
     },
     "handlers-latency-session": {
         "en": "Latency: commit to that INSERT, median ms",
