@@ -13,8 +13,8 @@ from sqlalchemy.orm import Session
 from pillarbox import Received
 from pillarbox.core.consumer.running import workers
 from pillarbox.core.consumer.scheduling import worker_growth
-from pillarbox.core.consumer.transactions import connection_pool
-from pillarbox.core.consumer.transactions.connection_pool import OpenConnection
+from pillarbox.core.consumer.transactions import connection_pool, silent_connections
+from pillarbox.core.consumer.transactions.connection_pool import ConnectionPool, OpenConnection
 from pillarbox.db.connections.capacity import count_spare_connections
 from pillarbox_lab.conformance.consumer_harness import WAIT, Thing
 from services.waiting import wait_until
@@ -82,3 +82,42 @@ def test_two_consumers_share_the_added_workers_and_close_their_connections_after
             may_finish.set()
             for consumer in consumers:
                 consumer.stop()
+
+
+@pytest.mark.parametrize("question", ["count_spare_connections", "has_slow_statement"])
+def test_a_failing_token_service_does_not_restart_a_consumer_whose_handlers_wait(
+    request: pytest.FixtureRequest, database_url: str, question: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    questions, running, may_finish = list[Any](), list[str](), threading.Event()
+
+    def wait(event: Received[Thing], session: Session) -> None:
+        running.append(event.id)
+        may_finish.wait(WAIT)
+
+    def connect_without_token(_connection: object) -> None:
+        questions.append(None)
+        raise RuntimeError("a do_connect listener could not get its token")
+
+    monkeypatch.setattr(workers if hasattr(workers, question) else silent_connections, question, connect_without_token)
+    monkeypatch.setattr(workers, "MAX_SLEEP_SECONDS", 0.05)
+    monkeypatch.setattr(worker_growth, "SERVER_RETRY_SECONDS", 0.0)
+    monkeypatch.setattr(worker_growth, "BUSY_CPU_SHARE", FOREVER)
+    monkeypatch.setattr(silent_connections, "SILENT_AFTER_SECONDS", 0.1)
+    monkeypatch.setattr(ConnectionPool, "find_longest_wait", lambda _: float(bool(running)))
+
+    with open_harness(request, database_url, "database", is_async=False) as harness, ThreadPoolExecutor() as threads:
+        consumer = harness.consumer()
+        consumer.on("thing.happened")(wait)
+        run = threads.submit(consumer.run)
+        try:
+            wait_until(lambda: consumer.health().ready)
+            harness.send(*[harness.message(n, key=f"k{n}") for n in range(20)])
+            wait_until(lambda: len(questions) >= 2 or consumer.stats.applied)
+            assert not consumer.stats.applied  # A restart would first wait for the handlers.
+            may_finish.set()
+            wait_until(lambda: consumer.stats.applied == 20)
+        finally:
+            may_finish.set()
+            consumer.stop()
+
+        run.result()

@@ -2,6 +2,7 @@
 
 import select
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import Any
 
@@ -164,3 +165,29 @@ def test_a_slow_statement_is_not_taken_for_a_silent_connection(direct: Engine, m
         harness.send(harness.message(1))
         wait_until(lambda: answers.count(True) >= 2)
         assert consumer.health().ready
+
+
+def is_reported_as_slow(engine: Engine) -> bool:
+    with engine.begin() as connection:
+        return silent_connections.has_slow_statement(connection)
+
+
+@pytest.mark.parametrize("direct", ["postgres"], indirect=True)
+def test_a_slow_statement_is_seen_under_an_assumed_role(direct: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(silent_connections, "SILENT_AFTER_SECONDS", 0.1)
+    engine = create_engine(direct.url, poolclass=NullPool, connect_args={"options": "-c role=pg_read_all_data"})
+    lock = text("SELECT pg_advisory_xact_lock(2)")
+    with engine.connect() as handler, ThreadPoolExecutor() as threads, direct.connect() as blocker:
+        blocker.execute(lock)
+        threads.submit(handler.execute, lock)
+        wait_until(lambda: is_reported_as_slow(engine))
+
+
+@pytest.mark.parametrize("direct", ["postgres"], indirect=True)
+def test_the_quick_statements_of_a_long_executemany_count_as_slow_until_they_stop(
+    direct: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(silent_connections, "SILENT_AFTER_SECONDS", 0.4)
+    with direct.connect() as handler:
+        wait_until(lambda: handler.scalar(text("SELECT true")) and is_reported_as_slow(direct))
+        wait_until(lambda: not is_reported_as_slow(direct))

@@ -11,13 +11,12 @@ from math import inf
 from typing import Final
 
 from sqlalchemy import Connection
-from sqlalchemy.exc import SQLAlchemyError
 
-from pillarbox.core.consumer.reporting.error_reporting import describe_database_error
+from pillarbox.core.consumer.reporting.error_reporting import describe_database_error, is_bug
 from pillarbox.core.consumer.transactions.connection_pool import ConnectionPool
 from pillarbox.core.consumer.transactions.parking_connection import ParkingConnection
 from pillarbox.db.dialects import POSTGRES, dialect_of
-from pillarbox.db.raw_sql import fetch
+from pillarbox.db.raw_sql import execute, fetch
 from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -54,8 +53,11 @@ class SilenceDetector:
 
         self._asked_at = now
         try:
-            is_slow = parking.read(has_slow_statement)
-        except (SQLAlchemyError, OSError) as error:
+            is_slow = parking.write(has_slow_statement)
+        except Exception as error:  # A custom connection hook may raise anything.
+            if is_bug(error):
+                raise
+
             _log.debug("cannot list the server's statements: %s", describe_database_error(error))
             is_slow = False
 
@@ -66,13 +68,16 @@ class SilenceDetector:
 
 
 def has_slow_statement(connection: Connection) -> bool:
-    """Return whether this user has such a statement. Both views show a user's own sessions without a privilege."""
+    """Return whether this user has such a statement. Call this in a transaction. It needs no privilege."""
     seconds = SILENT_AFTER_SECONDS / 2
     if dialect_of(connection) is POSTGRES:
+        execute(connection, "SET LOCAL ROLE NONE")  # Another role cannot see what the user's sessions are doing.
+        # An executemany() is one statement for the client, and many quick ones for the server.
+        long_ago = f"clock_timestamp() - interval '{seconds} seconds'"
         sql = f"""
             SELECT 1 FROM pg_stat_activity
             WHERE usename = session_user AND datname = current_database() AND backend_type = 'client backend'
-                AND state = 'active' AND query_start < clock_timestamp() - interval '{seconds} seconds'
+                AND xact_start < {long_ago} AND (state = 'active' OR state_change > {long_ago})
                 AND pid <> pg_backend_pid()
         """
     else:
