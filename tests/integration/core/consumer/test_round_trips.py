@@ -11,6 +11,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Received, install
+from pillarbox.core.consumer.transactions import borrowed_connection
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
 from pillarbox.core.inbox.deduplication_sql import (
     find_applied,
@@ -18,7 +19,7 @@ from pillarbox.core.inbox.deduplication_sql import (
     start_records_with_lock_timeout,
 )
 from pillarbox.db.application.sessions import same_engine
-from pillarbox.db.connections.round_trips import PREPARE_AFTER
+from pillarbox.db.connections.round_trips import PREPARE_AFTER, find_combined_statements
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
 from services.access import unique
 from tests.support.brokers.memory import InMemory
@@ -116,6 +117,47 @@ def test_writes_after_a_rollback_through_the_driver_are_not_committed(service: S
     assert "PB-043" in dead_letter.error
 
 
+def test_a_deferred_constraint_fails_the_attempt_and_keeps_its_details(service: Service) -> None:
+    constraints = list[str]()
+    engine = getattr(service.engine, "sync_engine", service.engine)
+    event.listen(engine, "handle_error", lambda context: constraints.append(context.original_exception.diag.table_name))
+
+    def work(session: Session, event: Received[Thing]) -> None:
+        write_effect(session, event.id)
+        if event.attempt == 1:
+            session.execute(text("CREATE TEMP TABLE twice (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)"))
+            session.execute(text("INSERT INTO twice VALUES (1), (1)"))
+
+    consumer = service.consume(service.consumer(work))
+
+    assert (len(service.harness.effects()), consumer.stats.retried, constraints) == (1, 1, ["twice"])
+
+
+@pytest.mark.parametrize("level", ["READ COMMITTED", "SERIALIZABLE"])
+def test_begin_has_the_engines_options(database: Engine, level: str) -> None:
+    is_deferrable = level == "READ COMMITTED"
+    options = {"postgresql_deferrable": True} if is_deferrable else {}
+    engine = create_engine(database.url, poolclass=NullPool, isolation_level=level, execution_options=options)
+    service, seen = Service(ConsumerHarness(InMemory(), database), engine), list[Any]()
+    sql = text(
+        "SELECT upper(current_setting('transaction_isolation')), current_setting('transaction_deferrable') = 'on'"
+    )
+    service.consume(service.consumer(lambda session, _event: seen.extend(session.execute(sql))))
+
+    assert seen == [(level, is_deferrable)]
+
+
+def test_a_transaction_that_a_listener_has_begun_is_not_committed_early(service: Service) -> None:
+    def select_tenant(connection: Connection) -> None:
+        connection.connection.cursor().execute("SET LOCAL app.tenant = 'a'")
+
+    event.listen(getattr(service.engine, "sync_engine", service.engine), "begin", select_tenant)
+    tenants, sql = list[str](), text("SELECT current_setting('app.tenant')")
+    service.consume(service.consumer(lambda session, _event: tenants.append(session.scalar(sql)), workers=1), MANY)
+
+    assert tenants == ["a"] * MANY
+
+
 def test_the_first_step_is_prepared_again_after_a_duplicate(service: Service) -> None:
     harness, runs = service.harness, list[int]()
     consumer = service.consumer(lambda session, _event: runs.append(count_prepared_runs(session)), workers=1)
@@ -125,6 +167,27 @@ def test_the_first_step_is_prepared_again_after_a_duplicate(service: Service) ->
         harness.wait_until_finished(running, consumer, 2 * MANY + 1)
 
     assert runs[MANY - 1] == runs[-1] == MANY - PREPARE_AFTER
+
+
+def test_nothing_is_prepared_if_the_driver_may_not_prepare(database: Engine) -> None:
+    """That is also how a connection behind a pooler is set up."""
+    engine = create_engine(database.url, poolclass=NullPool, connect_args={"prepare_threshold": None})
+    service, runs = Service(ConsumerHarness(InMemory(), database), engine), list[int]()
+    service.consume(
+        service.consumer(lambda session, _event: runs.append(count_prepared_runs(session)), workers=1), MANY
+    )
+
+    assert runs == [0] * MANY
+
+
+@pytest.mark.parametrize("library", [None, "gevent"])
+def test_libpq_is_not_called_directly_where_it_would_block_all_greenlets(
+    database: Engine, library: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    install(database)
+    monkeypatch.setattr(borrowed_connection, "detect_monkey_patching", lambda: library)
+    with closing(InboxConnection(InboxConnection.prepare_engine(database))) as inbox:
+        assert (find_combined_statements(inbox.begin()) is None) == bool(library)
 
 
 def test_no_attempt_fails_when_a_savepoint_has_discarded_the_prepared_statement(service: Service) -> None:
@@ -160,7 +223,7 @@ from shop.models import Reservation
 from shop.orders import place_order
 
 consumer = Consumer("stock", sources=["orders"], settings=ConsumerSettings(workers=1))
-calls, committed = [], []
+calls, committed, states = [], [], []
 trace = tempfile.NamedTemporaryFile("r")
 
 @consumer.on("order.placed")
@@ -172,6 +235,8 @@ def reserve(event):
     if len(calls) == 2:
         connection.connection.pgconn.untrace()
         transaction.on_commit(lambda: committed.append(Reservation.objects.count()))
+        commit = connection.commit  # After an `add`, Pillarbox replaces this method to keep the order of events.
+        connection.commit = lambda: (states.append(connection.connection.info.transaction_status.name), commit())
     if len(calls) == 3:
         consumer.stop()
 
@@ -181,6 +246,7 @@ for number in range(3):
 call_command("pillarbox", "relay", "--until-empty")
 consumer.run()
 print(f"round_trips={open(trace.name).read().count('ReadyForQuery')} {committed=} rows={Reservation.objects.count()}")
+print(f"at the commit with a callback: {states[0]}")
 """
 
 
@@ -190,3 +256,4 @@ def test_a_django_handler_takes_three_round_trips_too(database_url: str, tmp_pat
     project.settings |= {"INSTALLED_APPS": ["shop", "pillarbox.frameworks.django"], "MIDDLEWARE": []}
     output = run_script(project, COUNT_DJANGOS_ROUND_TRIPS)
     assert "round_trips=3 committed=[2] rows=3" in output
+    assert "at the commit with a callback: INTRANS" in output
