@@ -25,7 +25,7 @@ from pillarbox.frameworks.django.change_events import (
     publish_rows,
     take_sqlite_lock,
 )
-from pillarbox.frameworks.django.private_django import clear_results
+from pillarbox.frameworks.django.private_django import clear_results, extend_related_manager
 
 
 def watch_links(relation: Any) -> None:
@@ -45,6 +45,32 @@ def watch_links(relation: Any) -> None:
     through.delete = _delete_link
     through._meta.local_managers.clear()
     through.add_to_class("objects", LinkQuerySet.as_manager())
+
+    accessor = field.name if is_reverse else field.remote_field.get_accessor_name()
+    if accessor and hasattr(relation.related_model, accessor):  # A symmetrical or hidden relation has none.
+        extend_related_manager(getattr(relation.related_model, accessor), LockBeforeSet)
+
+
+class LockBeforeSet:
+    """``tag.product_set.set()`` removes links and then adds others. Locking rows in two steps could deadlock."""
+
+    def set(self: Any, objs: Iterable[Any], **kwargs: Any) -> None:
+        targets = list(objs)
+        alias = router.db_for_write(self.through, instance=self.instance)
+
+        def find_keys(owner: Any) -> list[Any]:
+            if owner == self.source_field:
+                return [owner.get_prep_value(self.instance.pk)]
+
+            links = all_rows(self.through, alias).filter(**{self.source_field.name: self.instance})
+            wanted = [each.pk if isinstance(each, self.model) else each for each in targets]
+            return [*links.values_list(owner.attname, flat=True), *map(owner.get_prep_value, wanted)]
+
+        with transaction.atomic(alias):
+            _lock_owners(self.through, alias, find_keys)
+            super().set(targets, **kwargs)  # type: ignore[misc]
+
+    set.alters_data = True  # type: ignore[attr-defined]  # noqa: A003
 
 
 class LinkQuerySet(QuerySet):  # type: ignore[type-arg]
@@ -118,18 +144,27 @@ def _publish_owners(
 ) -> Iterator[dict[Any, set[Any]]]:
     """Lock the rows, let the caller change their links, and publish them. The keys are read in the transaction."""
     with transaction.atomic(alias):
-        take_sqlite_lock(through, alias)
-        keys = {owner: set(find_keys(owner)) - {None} for owner in through.owner_fields}
-        keys_by_model: defaultdict[Any, set[Any]] = defaultdict(set)
-        for owner in keys:
-            keys_by_model[get_published_model(owner.related_model)] |= keys[owner]
-
-        # On MySQL, inserting a link takes a shared lock on the row. Two transactions with one would deadlock later.
-        for model, model_keys in keys_by_model.items():
-            lock_rows(model, alias, sorted(model_keys))
+        keys = _lock_owners(through, alias, find_keys)
         yield keys
-        for model, model_keys in keys_by_model.items():
+        for model, model_keys in _group_by_model(keys).items():
             publish_rows(model, alias, sorted(model_keys))
+
+
+def _lock_owners(through: Any, alias: str, find_keys: Callable[[Any], Iterable[Any]]) -> dict[Any, set[Any]]:
+    """Lock the rows that ``find_keys`` returns for each of the owner fields, and return their keys by field."""
+    take_sqlite_lock(through, alias)
+    keys = {owner: set(find_keys(owner)) - {None} for owner in through.owner_fields}
+    # On MySQL, inserting a link takes a shared lock on the row. Two transactions with one would deadlock later.
+    for model, model_keys in _group_by_model(keys).items():
+        lock_rows(model, alias, sorted(model_keys))
+    return keys
+
+
+def _group_by_model(keys: dict[Any, set[Any]]) -> dict[Any, set[Any]]:
+    grouped = defaultdict[Any, set[Any]](set)
+    for owner, owner_keys in keys.items():
+        grouped[get_published_model(owner.related_model)] |= owner_keys
+    return grouped
 
 
 def _refuse_update(through: Any) -> UnpublishableWriteError:

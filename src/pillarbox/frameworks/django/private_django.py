@@ -45,6 +45,14 @@ def clear_results(queryset: Any) -> None:
     queryset._result_cache = None
 
 
+@private_api("Django", "publish a model's links")
+def extend_related_manager(descriptor: Any, mixin: type) -> None:
+    """Put this mixin before the class of the managers that a relation, such as ``tag.product_set``, returns."""
+    original = descriptor.related_manager_cls
+    if not issubclass(original, mixin):
+        descriptor.related_manager_cls = type(original.__name__, (mixin, original), {})
+
+
 def adapt_managers(model: Any, adapt: Callable[[Any], Any]) -> None:
     """Pass each manager of this model through ``adapt``, including the base manager that Django uses for relations.
 
