@@ -38,7 +38,7 @@ def reprocess(
     by: By = "",
     reason: Reason = "not given",
 ) -> Result:
-    """Run a consumer's handlers again for the events of a period.
+    """Run a consumer's handlers again for a period.
 
     Each key's events run in their original order, followed by its newer events. The application, the relays and the
     consumer can keep running, and no other consumer gets the events again. Discarded and erased events do not run.
