@@ -77,7 +77,8 @@ def test_commands_use_the_database_broker(inline: Inline, tmp_path: Path, form: 
 @pytest.mark.parametrize("form", FORMS)
 def test_asyncapi_has_the_bindings_of_the_broker(inline: Inline, form: str) -> None:
     channels = write_application(inline, form, "amqp://127.0.0.1:1")("asyncapi").json["channels"]
-    assert sorted(channel["bindings"]["amqp"]["is"] for channel in channels.values()) == ["queue", "routingKey"]
+    # Other tests have imported event types with destinations of their own.
+    assert {channel["bindings"]["amqp"]["is"] for channel in channels.values()} == {"queue", "routingKey"}
 
 
 def test_debezium_refuses_to_replace_a_custom_publisher(inline: Inline, postgres_url: str) -> None:

@@ -91,8 +91,8 @@ ONE_HELD_KEY = Allowance(SIZE + MAX_ROWS, "shows an operator how many events one
 ONE_PARTITION = Allowance(SIZE // 2, "reads one partition's parked rows, only while a whole destination is held")
 
 EXCEPTIONS = {
-    "core.inbox.parking:count_retries": ALL_PARKED,
-    "core.inbox.parking:read_usage": ALL_PARKED,
+    "core.inbox.usage:count_retries": ALL_PARKED,
+    "core.inbox.usage:read_usage": ALL_PARKED,
     "ops.queries.consumer_failures:_count_events": ALL_PARKED,
     "ops.queries.consumer_failures:search": ALL_PARKED,
     "ops.queries.parked_health:_estimate_groups": ALL_PARKED,
@@ -182,7 +182,7 @@ def test_every_statement_reads_a_bounded_number_of_rows(
 
     commands = {name for section in SECTIONS.values() for name in section}
     assert commands - scenario.commands == set(OMITTED_COMMANDS), "run each new command in the scenario"
-    assert meter.largest["core.inbox.parking:read_usage"].rows > MAX_ROWS, "the meter has missed a known scan"
+    assert meter.largest["core.inbox.usage:read_usage"].rows > MAX_ROWS, "the meter has missed a known scan"
     task_queries = {"core.relay.sql.broker_registry:_has_tasks", "db.queries.events:read_task_ids"}
     assert task_queries <= meter.largest.keys(), "the scenario has missed the queries about tasks"
 

@@ -173,9 +173,8 @@ class BatchConformance(BatchDeliveryConformance):
     def test_undecodable_message_does_not_fail_its_batch(self, harness: ConsumerHarness) -> None:
         consumer = harness.recording_consumer(batch=10)
         consumer.ignore("other")
-        harness.send(
-            harness.message(1), harness.message(payload=b"{"), harness.message(event_type="other"), harness.message(4)
-        )
+        undecodable = harness.message(payload=b"{", key="another")  # It holds its own key.
+        harness.send(harness.message(1), undecodable, harness.message(event_type="other"), harness.message(4))
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 4, WAIT)
 

@@ -112,7 +112,7 @@ def test_a_consumer_neither_uses_nor_changes_the_connections_of_the_application(
     harness.send(harness.message())
     with harness.recording_consumer(database=engine).start() as running:
         running.wait_until(lambda: running.stats.applied == 1, WAIT)
-    assert "connect_timeout" in arguments[-1], "the application's listener must also run for the consumer"
+    assert any("connect_timeout" in names for names in arguments), "the listener must also run for the handlers"
     engine.dispose()
     with engine.connect() as connection:
         assert read_timeouts(connection) == (0, "0")

@@ -89,7 +89,8 @@ def test_random_headers_do_not_block_the_consumer(broker: Any, database: Engine,
     )
     consumer = harness.recording_consumer()
     with consumer.start() as running:
-        running.wait_until(lambda: (consumer.stats.applied, consumer.stats.dead) == (1, count), 4 * WAIT)
+        # A message that has the key of a dead letter waits behind it.
+        running.wait_until(lambda: (consumer.stats.applied, len(harness.parked(consumer))) == (1, count), 4 * WAIT)
 
 
 @pytest.mark.parametrize("broker", ["nats"], indirect=True)

@@ -45,6 +45,13 @@ def test_each_failed_attempt_gets_a_row_and_successes_are_only_counted(harness: 
 
 
 def test_a_relay_delivers_without_its_journal(harness: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
-    harness.execute("DROP TABLE pillarbox_attempt, pillarbox_stats, pillarbox_incident, pillarbox_audit")
-    publish_three_events(harness)
+    harness.add("first")
+    with running_relay(harness.url, FailingPublisher(), lease=30) as relay:
+        wait_until(lambda: relay.stats.sent == 1, 30, "the relay to start, which it does only with all tables")
+        for table in ("pillarbox_attempt", "pillarbox_stats", "pillarbox_incident", "pillarbox_audit"):
+            harness.execute(f"DROP TABLE {table}")
+
+        harness.add("a", "bad", "b")
+        wait_until(lambda: (relay.stats.sent, relay.stats.dead) == (3, 1), 30, "all events to be published")
+
     assert caplog.text.count("events are published without it") == 1

@@ -109,8 +109,9 @@ def test_migrating_one_tenant_neither_changes_nor_waits_for_another(
     first, second = connect(url, "events,public"), connect(url, '"Acme-1",public')
     install(first, ["inbox"])
     install(second, ["inbox"])
-    add_revisions(monkeypatch, tmp_path, {"inbox": ["DROP TABLE pillarbox_inbox_event"]})
+    statements = ["LOCK TABLE pillarbox_inbox_event", "CREATE TABLE pillarbox_made_up (id INTEGER)"]
+    add_revisions(monkeypatch, tmp_path, {"inbox": statements})
     with first.connect() as handler:
         handler.exec_driver_sql("SELECT count(*) FROM pillarbox_inbox_event")
         install(first, ["inbox"], schema="Acme-1")
-    assert names_in(first, "events") - names_in(first, "Acme-1") == {"pillarbox_inbox_event"}
+    assert names_in(first, "Acme-1") - names_in(first, "events") == {"pillarbox_made_up"}
