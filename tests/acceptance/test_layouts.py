@@ -67,6 +67,8 @@ CASES = [
     Command("pause stock --reason test", PAUSED, needs="inbox"),
     Command("resume mail", RESUMED, needs="inbox"),
     Command("effects resolve {effect} --not-done", {"inbox_effect": "effect_id = '{effect}'"}, needs="inbox"),
+    Command("reprocess stock --since 1d --dry-run", needs="inbox", exit_code=None),
+    Command("move-handlers stock depot --without-records --reason test", {"inbox_event_type": ADDED}, needs="inbox"),
     Command("retire stock --reason test --yes", EMPTIED_INBOX | RETIRED),
     Command("prune --keep 0s", {"event": "id <= 2", "receipt": ALL} | BOOKKEEPING),
     Command("prune --part inbox", {"inbox_event": "applied_at < '2021-01-01'"}, needs="inbox"),
