@@ -128,7 +128,7 @@ class MemorySettlement:
     def _park_again(self, outcome: Parked, settlement: Settlement) -> bool:
         """Park a parked delivery again, unless an earlier try of this settlement has done so."""
         row = self.tables.parked.get(outcome.key)
-        is_unchanged = settlement.first_error_times.setdefault(outcome.key, row) == row
+        is_unchanged = settlement.previous_failures.setdefault(outcome.key, row) == row
         if is_unchanged or row is None or row.state == "DISCARDED":
             return self._park(outcome, self.tables.parked)
 

@@ -14,6 +14,7 @@ from pillarbox.core.relay.store import Store
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.message import Message
+from tests.support.databases.migrations import execute
 from tests.support.memory_store.outbox import MemoryOutbox
 from tests.support.memory_store.store import MemoryStore
 from tests.support.store.harness import ManualRelay, hold_on, ordering_key_of, park
@@ -91,3 +92,21 @@ def test_repeated_settlement_of_a_last_retry_does_not_undo_a_replay(harness: Har
     assert [hold.mode for hold in harness.store.holds(partition_nos, drain_only=False)] == ["drain"]
     parked = harness.store.read_parked(ordering_key_of(head), 10, 1_000)
     assert [delivery.key for delivery in parked.deliveries] == [head.key]
+
+
+def test_repeated_settlement_does_not_undo_a_replay_if_both_failures_have_the_same_time(tmp_path: Path) -> None:
+    harness = SqliteHarness(tmp_path)
+    relay = ManualRelay(harness.store).enter()
+    (head,) = relay.read()
+    relay.settle(parked=[park(head, "RETRY", 0.0)], holds=[hold_on(head, "backoff", 0.0)])
+    settlement = relay.settlement(parked_again=[park(head, "DEAD")], holds=[hold_on(head, "dead")])
+    use_one_time = "UPDATE pillarbox_parked SET error_at = '2026-01-01 00:00:00.000'"
+    execute(harness.engine, use_one_time)
+    harness.store.settle(settlement)
+    execute(harness.engine, use_one_time)
+    harness.replay()
+
+    harness.store.settle(settlement)
+
+    assert [hold.mode for hold in harness.store.holds([head.key.partition_no], drain_only=False)] == ["drain"]
+    harness.engine.dispose()
