@@ -33,7 +33,7 @@ def move_handlers(
     inbox: Inboxes = None,
     by: By = "",
 ) -> Result:
-    """Carry records over to a moved or renamed handler or consumer.
+    """Carry records over to a moved or renamed handler.
 
     NEW gets the inbox records of OLD, the unfinished events of the handlers, and the position in a database broker.
     Stop both consumers first. `pillarbox runbook rename-consumer` has the steps for the other brokers.
