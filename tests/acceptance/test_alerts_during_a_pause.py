@@ -73,8 +73,17 @@ def test_a_pause_neither_pages_nor_autoscales(
         paused = scrape(relay=relay_url, metrics=reader_url)
         only_relay = scrape(relay=relay_url)
 
-    assert_only_these_alerts_fire(paused, [], tmp_path)
-    assert_keda_sees(paused, 0, tmp_path)
+        with harness.database.begin() as connection:
+            connection.exec_driver_sql(f"REVOKE SELECT ON pillarbox_inbox_audit FROM {relay_user}")
+        without_grant = scrape(relay=relay_url, metrics=reader_url)
+        only_relay_without_grant = scrape(relay=relay_url)
+
+    for samples in (paused, without_grant):
+        assert_only_these_alerts_fire(samples, [], tmp_path)
+        assert_keda_sees(samples, 0, tmp_path)
     assert_only_these_alerts_fire(healthy, [], tmp_path)
-    # The relay cannot tell a pause from a slow consumer.
-    assert_only_these_alerts_fire(only_relay, ["OutboxConsumerBehind", "OutboxPartiallyReadable"], tmp_path)
+    assert_only_these_alerts_fire(only_relay, ["OutboxPartiallyReadable"], tmp_path)
+    assert_keda_sees(only_relay, 0, tmp_path)
+    # Without the grant, the relay cannot tell a pause from a slow consumer.
+    firing = ["OutboxConsumerBehind", "OutboxPartiallyReadable"]
+    assert_only_these_alerts_fire(only_relay_without_grant, firing, tmp_path)

@@ -145,7 +145,7 @@ def test_recreated_topic_is_read_and_reported_although_its_leaders_had_changed(
 ) -> None:
     """The new topic has lower leader epochs. Events keep arriving in the consumer's other topic meanwhile."""
     topic, brokers = make_topic(1), sorted(kafka_admin.list_topics(timeout=30).brokers)
-    for replicas in (brokers[:1], brokers[1:], brokers[:1]):
+    for replicas in (brokers[:1], brokers[1:], brokers[:1], brokers):
         reassign(kafka_admin, topic, 0, replicas)
     seen: dict[str | None, list[int]] = defaultdict(list)
     consumer = harness.consumer(sources=[topic, harness.source], workers=1)
@@ -163,7 +163,7 @@ def test_recreated_topic_is_read_and_reported_although_its_leaders_had_changed(
     with consumer.start() as running:
         running.wait_until(lambda: len(seen["old"]) == 30, 60)
         kafka_admin.delete_topics([topic])[topic].result(30)
-        new_topic = NewTopic(topic, 1, replica_assignment=[brokers[1:]])
+        new_topic = NewTopic(topic, 1, replica_assignment=[[*brokers[1:], brokers[0]]])
         wait_until(lambda: not kafka_admin.create_topics([new_topic])[topic].exception())
         with closing(open_publisher(harness.under_test.broker)) as publisher:  # The brokers need a moment.
             wait_until(lambda: isinstance(publisher.publish([harness.message(destination=topic)])[0], Confirmed))
