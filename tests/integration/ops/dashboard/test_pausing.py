@@ -66,6 +66,26 @@ def test_handlers_count_as_stopped_only_when_every_process_has_confirmed(
     page.go("consumers").assert_text(STOPPED)
 
 
+def test_a_replay_waits_for_a_resume_only_if_the_consumer_is_paused_in_all_its_databases(
+    dashboard: DashboardHarness, tmp_path: Path
+) -> None:
+    tenant_url = f"sqlite:///{tmp_path / 'tenant.db'}"
+    tenant = create_engine(tenant_url, poolclass=NullPool)
+    install(tenant, ["inbox"])
+    write_heartbeat(tenant, "host-2")
+    dashboard.add("a", payload={"poison": "no"})
+    dashboard.relay().run(until_empty=True)
+    with dashboard.consumer().start() as running:
+        running.wait_until(lambda: running.stats.dead == 1, timeout=60)
+    write_heartbeat(dashboard.engine)
+
+    for engine, waits in ((tenant, False), (dashboard.engine, True)):
+        with engine.begin() as connection:
+            pauses.begin(connection, "stock", by="ann", reason="bad release")
+        form = dashboard.open("failures", inboxes=[tenant_url]).click("Replay…")
+        assert ("wait until you resume" in form.text) == waits
+
+
 def test_a_viewer_sees_a_pause_but_cannot_start_or_end_one(dashboard: DashboardHarness) -> None:
     write_heartbeat(dashboard.engine)
     page = dashboard.open("consumers", user="viewer")

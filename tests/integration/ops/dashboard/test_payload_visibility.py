@@ -71,6 +71,23 @@ def test_errors_of_handlers_are_hidden_from_users_who_may_not_see_payloads(dashb
     assert pages_that_quote_the_payload(dashboard.open()) >= {"now", "failures", "event", "replay", "resolve"}
 
 
+def test_a_viewer_gets_no_hash_of_a_hidden_error(dashboard: DashboardHarness) -> None:
+    dashboard.add("a", payload={"poison": PRIVATE})
+    dashboard.relay().run(until_empty=True)
+    with dashboard.consumer().start() as running:
+        running.wait_until(lambda: running.stats.dead == 1, timeout=60)
+
+    def read_card_id(user: str) -> str:
+        return re.findall(r'id="group-([^"]+)"', dashboard.open("failures", user).response.text)[0]
+
+    before = {user: read_card_id(user) for user in ("ann", "viewer")}
+    with dashboard.engine.begin() as connection:
+        connection.execute(text("UPDATE pillarbox_inbox_parked SET error = 'ValueError: another text'"))
+
+    assert read_card_id("ann") != before["ann"]
+    assert read_card_id("viewer") == before["viewer"]
+
+
 def test_parked_payloads_headers_errors_and_tracebacks_are_hidden_too(dashboard: DashboardHarness) -> None:
     dead = parked_event("e-1", "a", f"KeyError: {PRIVATE}", body=f'{{"note": "{PRIVATE}"}}'.encode())
     dashboard.shop.park(

@@ -49,8 +49,9 @@ Idiomorph.defaults.callbacks.beforeNodeMorphed = (node) => node.id !== "filters"
 document.addEventListener("htmx:beforeSwap", ({ detail }) => {
   const page = new DOMParser().parseFromString(detail.serverResponse, "text/html");
   detail.shouldSwap &&= page.getElementById("live") !== null; // otherwise this is the host application's login form
-  // The rows must not move while an operator selects them, but a server's error must appear.
-  const keepsSelection = select(".selection :checked") !== null && !page.querySelector(".unavailable:not([data-pending])");
+  // The rows must not move while an operator selects them, but a server's new error must appear.
+  const countErrors = (parent) => parent.querySelectorAll(".unavailable:not([data-pending])").length;
+  const keepsSelection = select(".selection :checked") !== null && countErrors(page) <= countErrors(document);
   select("#selecting").hidden = !keepsSelection;
   detail.shouldSwap &&= !keepsSelection;
   detail.serverResponse = enhance(page).documentElement.outerHTML;
