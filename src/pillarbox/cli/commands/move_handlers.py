@@ -11,7 +11,7 @@ from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, comman
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import By, Inboxes, Reason, option
 from pillarbox.cli.output import wrap
-from pillarbox.support.text.commands import adapt_commands
+from pillarbox.support.text.commands import adapt_commands, quote_arguments
 from pillarbox.support.text.wording import counted
 
 _HANDLERS_HELP = "The handlers as MODULE.FUNCTION, or as OLD=NEW if that name changes. Defaults to all."
@@ -24,6 +24,12 @@ def move_handlers(
     new: Annotated[str, typer.Argument(metavar="NEW", help="The consumer that has them now. It can be OLD.")],
     reason: Reason,
     handlers: Annotated[list[str] | None, typer.Argument(metavar="[HANDLER]...", help=_HANDLERS_HELP)] = None,
+    event_types: Annotated[
+        list[str] | None, option("--type NAME", "Move the handlers only for this event type. Repeatable.")
+    ] = None,
+    sources: Annotated[
+        list[str] | None, option("--source NAME", "Move the handlers only for this topic or queue. Repeatable.")
+    ] = None,
     without_records: Annotated[
         bool, option("--without-records", "Let NEW start the handlers as new ones, even if they repeat events.")
     ] = False,
@@ -35,11 +41,12 @@ def move_handlers(
 ) -> Result:
     """Carry records over to a moved or renamed handler.
 
-    NEW gets the inbox records of OLD, the unfinished events of the handlers, and the position in a database broker.
+    NEW gets the inbox records of OLD, the handlers' unfinished events, a pause, and the position in a database broker.
     Stop both consumers first. `pillarbox runbook rename-consumer` has the steps for the other brokers.
 
     The exit code is 7 if OLD has already run without the handlers, so that NEW must make up for those events.
     """
+    from pillarbox.core.inbox.handler_moves import Selection
     from pillarbox.core.inbox.operator_actions import Operator
     from pillarbox.ops.repair import move_handlers as repair
 
@@ -53,7 +60,7 @@ def move_handlers(
         inbox or (),
         old,
         new,
-        new_names,
+        Selection(new_names, event_types or (), sources or ()),
         by=Operator(by, reason),
         with_records=not without_records,
         caught_up=caught_up,
@@ -69,6 +76,9 @@ def move_handlers(
             f" {counted(moved.parked_events, 'unfinished event')}. Unless its broker is the database, follow"
             " `pillarbox runbook rename-consumer` before you start it."
         )
+
+    if moved.paused:
+        message += f" It is paused until you run `pillarbox resume {quote_arguments(new)}`."
 
     if moved.missing_since:
         message += (

@@ -7,9 +7,23 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-from sqlalchemy import ColumnElement, Connection, Table, delete, exists, func, insert, literal, select, true, update
+from sqlalchemy import (
+    ColumnElement,
+    Connection,
+    Table,
+    delete,
+    exists,
+    false,
+    func,
+    insert,
+    literal,
+    or_,
+    select,
+    true,
+    update,
+)
 
-from pillarbox.core.inbox import gaps, handler_records
+from pillarbox.core.inbox import gaps, handler_records, pauses
 from pillarbox.core.inbox.handler_records import HandlerKey, HandlerRecords
 from pillarbox.core.inbox.parking import advance_holds
 from pillarbox.db.raw_sql import chunked, decode_json, encode_json
@@ -23,6 +37,26 @@ from pillarbox.db.schema import (
     inbox_subscription,
 )
 from pillarbox.errors import ConfigError
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """The handlers to move. An empty attribute selects all.
+
+    Attributes:
+        new_names: The new name of each handler, by its old name.
+        event_types: The handlers move only for these types.
+        sources: The handlers move only for these topics or queues.
+    """
+
+    new_names: Mapping[str, str]
+    event_types: Collection[str] = ()
+    sources: Collection[str] = ()
+
+    def includes_events_of(self, key: HandlerKey) -> bool:
+        has_type = not self.event_types or key.event_type in self.event_types
+        has_source = not self.sources or key.source in self.sources
+        return has_type and has_source
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,16 +91,17 @@ class HandlerMove:
         renamed = [key._replace(name=self.new_names[key.name]) for key in self.moved]
         handler_records.update(connection, self.new, dict.fromkeys(renamed))
 
-    def apply(self, connection: Connection, *, caught_up: bool) -> tuple[int, int]:
-        """Carry the records over, and return the numbers of inbox records and of parked events.
-
-        Raises:
-            ConfigError: A handler would still repeat or skip events (PB-001).
-        """
-        records = parked = 0
+    def check(self, connection: Connection, *, caught_up: bool) -> None:
+        """Raise ConfigError (PB-001) if a handler would repeat or skip events after `apply`."""
         if self.old != self.new:
+            self._refuse_different_periods()
             self._refuse_merge(connection, caught_up=caught_up)
             self._refuse_unfinished_effects(connection)
+
+    def apply(self, connection: Connection) -> tuple[int, int]:
+        """Carry the records over, and return the numbers of inbox records and of parked events."""
+        records = parked = 0
+        if self.old != self.new:
             records = self._copy_inbox_records(connection)
             parked = self._move_parked_events(connection)
             self._copy_subscriptions(connection)
@@ -80,6 +115,23 @@ class HandlerMove:
         handler_records.update(connection, holder, {}, removed=frozenset(self.moved))
         self.record_without_events(connection)
         return records, parked
+
+    def copy_pause(self, connection: Connection) -> bool:
+        """Pause the new consumer if the old one is paused, and return whether it is."""
+        pause = pauses.read_open(connection).get(self.old)
+        if pause is not None:
+            pauses.begin(connection, self.new, by=pause.by, reason=pause.reason)
+        return pause is not None
+
+    def _refuse_different_periods(self) -> None:
+        """The new consumer cannot make up for a period with one handler, and skip that period with another."""
+        if len(set(self.moved.values())) > 1:
+            name = min(key.name for key, since in self.moved.items() if since == self.missing_since)
+            raise ConfigError(
+                f"{self.old!r} has finished events without {name}, which the other handlers would repeat.",
+                fix=f"Move the others without it. Then give {name} its own consumer, to make up for those events, or"
+                " move it with --without-records, to skip them.",
+            )
 
     def _refuse_merge(self, connection: Connection, *, caught_up: bool) -> None:
         """An inbox record counts for all handlers of a consumer, so both must have finished the same events."""
@@ -128,8 +180,7 @@ class HandlerMove:
         self._copy_rows(connection, inbox_hold, inbox_hold.c.key_hash.in_(hashes))
         count = self._copy_rows(connection, inbox_parked, self._is_moved())
 
-        is_needed = inbox_parked.c.event_type.in_({key.event_type for key in self.remaining})
-        is_obsolete = self._is_moved() & ~is_needed if self.remaining else self._is_moved()
+        is_obsolete = self._is_moved() & ~_is_parked_for(self.remaining)
         connection.execute(delete(inbox_parked).where(inbox_parked.c.consumer == self.old, is_obsolete))
 
         for chunk in chunked(key_hashes, 200):
@@ -139,11 +190,7 @@ class HandlerMove:
 
     def _is_moved(self) -> ColumnElement[bool]:
         """Select the handlers' parked events. If no handler remains, include malformed messages and unknown types."""
-        if not self.remaining:
-            return true()
-
-        from_sources = inbox_parked.c.source.in_(self.sources)
-        return from_sources & inbox_parked.c.event_type.in_({key.event_type for key in self.moved})
+        return _is_parked_for(self.moved) if self.remaining else true()
 
     def _copy_subscriptions(self, connection: Connection) -> None:
         """Keep the positions that reveal gaps, and keep start_at="latest" from skipping the events that wait."""
@@ -179,11 +226,16 @@ class HandlerMove:
         return count
 
 
-def plan_move(connection: Connection, old: str, new: str, new_names: Mapping[str, str]) -> HandlerMove | None:
-    """Return the move, or None if the consumer ``old`` has neither handlers nor events in this database.
+def _is_parked_for(handlers: Collection[HandlerKey]) -> ColumnElement[bool]:
+    conditions = []
+    for source in sorted({key.source for key in handlers}):
+        event_types = {key.event_type for key in handlers if key.source == source}
+        conditions.append((inbox_parked.c.source == source) & inbox_parked.c.event_type.in_(event_types))
+    return or_(false(), *conditions)
 
-    Args:
-        new_names: The new name of each handler, by its old name. If this is empty, all handlers move.
+
+def plan_move(connection: Connection, old: str, new: str, selection: Selection) -> HandlerMove | None:
+    """Return the move, or None if the consumer ``old`` is not in this database, or the handlers have already moved.
 
     Raises:
         ConfigError: The consumer has never had one of the handlers (PB-001).
@@ -193,14 +245,35 @@ def plan_move(connection: Connection, old: str, new: str, new_names: Mapping[str
     if not (owned or handler_records.has_events(connection, old)):
         return None
 
-    known_names = {key.name for key in owned}
-    if unknown_names := new_names.keys() - known_names:
+    selectable = {key: since for key, since in owned.items() if selection.includes_events_of(key)}
+    existing = records.get(new, {}).keys()
+    arrived_names = {key.name for key in existing if selection.includes_events_of(key)}
+    known_names = {key.name for key in selectable}
+    if unknown_names := selection.new_names.keys() - known_names:
+        if unknown_names == selection.new_names.keys() and arrived_names >= set(selection.new_names.values()):
+            return None
+
         raise ConfigError(
-            f"The consumer {old!r} has no handler {min(unknown_names)!r}.",
+            f"The consumer {old!r} has no handler {min(unknown_names)!r} for these events.",
             fix=f"Name no handler to move all, or choose from these: {', '.join(sorted(known_names)) or '(none)'}.",
         )
 
-    current = {key: since for key, since in owned.items() if since is None}
-    new_names = new_names or {key.name: key.name for key in current}
-    moved = {key: since for key, since in owned.items() if key.name in new_names}
-    return HandlerMove(old, new, new_names, moved, current.keys() - moved.keys(), records.get(new, {}).keys())
+    new_names = selection.new_names or {key.name: key.name for key, since in selectable.items() if since is None}
+    moved = _keep_latest({key: since for key, since in selectable.items() if key.name in new_names})
+    remaining = {key for key, since in owned.items() if since is None} - moved.keys()
+    if (selection.event_types or selection.sources) and not (moved and remaining):
+        raise ConfigError(
+            f"--type and --source must select some of the handlers of {old!r}, but not all.",
+            fix="Check their spelling. To rename the consumer, leave them out.",
+        )
+
+    return HandlerMove(old, new, new_names, moved, remaining, existing)
+
+
+def _keep_latest(records: HandlerRecords) -> HandlerRecords:
+    """Leave out the types that a handler had dropped before its others. They must not make it repeat the others."""
+    latest: dict[str, datetime | None] = {}
+    for key, since in records.items():
+        previous = latest.setdefault(key.name, since)
+        latest[key.name] = max(previous, since) if previous and since else None
+    return {key: since for key, since in records.items() if since == latest[key.name]}

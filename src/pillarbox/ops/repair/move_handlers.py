@@ -13,7 +13,7 @@ from sqlalchemy import Connection
 
 from pillarbox.brokers.database.connection import BrokerDatabase
 from pillarbox.core.inbox import heartbeats
-from pillarbox.core.inbox.handler_moves import HandlerMove, plan_move
+from pillarbox.core.inbox.handler_moves import HandlerMove, Selection, plan_move
 from pillarbox.core.inbox.operator_actions import Operator
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.dialects import dialect_of
@@ -35,6 +35,7 @@ class Moved:
     inbox_records: int = 0
     parked_events: int = 0
     missing_since: datetime | None = None
+    paused: bool = False
 
 
 def move_handlers(
@@ -42,13 +43,13 @@ def move_handlers(
     inboxes: Sequence[Database],
     old: str,
     new: str,
-    new_names: Mapping[str, str],
+    selection: Selection,
     *,
     by: Operator,
     with_records: bool,
     caught_up: bool,
 ) -> Moved:
-    """Move the handlers in one transaction for each database. `plan_move` describes ``new_names``.
+    """Move the handlers in one transaction for each database, after checking all of them.
 
     Raises:
         ConfigError: A name is unknown, a consumer runs, or a handler would still repeat or skip events (PB-001).
@@ -56,11 +57,17 @@ def move_handlers(
     """
     result = Moved()
 
-    def apply(connection: Connection, move: HandlerMove) -> tuple[int, int]:
-        counts = (0, 0)
+    def check(connection: Connection, move: HandlerMove) -> None:
         if with_records:
             _require_stopped(connection, move)
-            counts = move.apply(connection, caught_up=caught_up)
+            move.check(connection, caught_up=caught_up)
+
+    def apply(connection: Connection, move: HandlerMove) -> tuple[int, int]:
+        check(connection, move)
+        counts = (0, 0)
+        if with_records:
+            counts = move.apply(connection)
+            result.paused |= move.copy_pause(connection)
         else:
             move.record_without_events(connection)
 
@@ -73,27 +80,26 @@ def move_handlers(
             problems = " ".join(f"Outbox {gap.system}: {gap.reason}" for gap in systems.unavailable)
             raise DatabaseUnavailableError(problems, fix="Repeat the command when all databases respond.")
 
-        plan = partial(plan_move, old=old, new=new, new_names=new_names)
-        has_moved = False
-        for database in systems.inboxes:
-            move = database.transactions.read(plan)
-            if move is None:
-                continue
+        plan = partial(plan_move, old=old, new=new, selection=selection)
+        moves = [(database, move) for database in systems.inboxes if (move := database.transactions.read(plan))]
+        if not moves:
+            raise ConfigError(
+                f"There is no consumer {old!r}, or its handlers have already moved.",
+                fix="If the consumer has its own database, add --inbox URL.",
+            )
 
+        for database, move in moves:
+            database.transactions.read(partial(check, move=move))
+
+        for database, move in moves:
             records, parked = database.transactions.write(partial(apply, move=move))
-            has_moved = True
             result.inbox_records += records
             result.parked_events += parked
-            if with_records and old != new:
-                result.missing_since = result.missing_since or move.missing_since
-                if move.missing_since is None:
-                    _copy_offsets(outboxes, move)
 
-    if not has_moved:
-        raise ConfigError(
-            f"There is no consumer {old!r}.",
-            fix="If the consumer has its own database, add --inbox URL.",
-        )
+    if with_records and old != new:
+        result.missing_since = min(filter(None, (move.missing_since for _, move in moves)), default=None)
+        if result.missing_since is None:
+            _copy_offsets(outboxes, old, new, [move for _, move in moves])
     return result
 
 
@@ -108,8 +114,10 @@ def _require_stopped(connection: Connection, move: HandlerMove) -> None:
                 )
 
 
-def _copy_offsets(outboxes: Mapping[str, Config], move: HandlerMove) -> None:
+def _copy_offsets(outboxes: Mapping[str, Config], old: str, new: str, moves: Sequence[HandlerMove]) -> None:
     """Let the new consumer continue at the old one's position in each database broker."""
+    sources = {source for move in moves for source in move.sources}
+    is_renamed = not any(move.remaining for move in moves)
 
     def copy(connection: Connection) -> None:
         select = """
@@ -123,12 +131,12 @@ def _copy_offsets(outboxes: Mapping[str, Config], move: HandlerMove) -> None:
             VALUES (?, ?, ?, '')
             {dialect_of(connection).on_conflict_ignore("owner")}
         """
-        for topic, partition_id, offset in execute(connection, select, move.old).all():
-            if topic in move.sources or not move.remaining:
-                execute(connection, insert, move.new, partition_id, offset)
+        for topic, partition_id, offset in execute(connection, select, old).all():
+            if topic in sources or is_renamed:
+                execute(connection, insert, new, partition_id, offset)
 
-        if not move.remaining:
-            execute(connection, "DELETE FROM pillarbox_broker_offset WHERE consumer = ?", move.old)
+        if is_renamed:
+            execute(connection, "DELETE FROM pillarbox_broker_offset WHERE consumer = ?", old)
 
     brokers = {broker.key: broker for config in outboxes.values() for broker in list_database_brokers(config)}
     for broker in brokers.values():

@@ -15,7 +15,8 @@ from sqlalchemy import create_engine, func, select
 
 from pillarbox import Consumer, Event, FailurePolicy, Pillarbox, Received, RetryPolicy
 from pillarbox.core.consumer.coordination import moved_handlers
-from pillarbox.db.schema import inbox_event_type, inbox_hold, inbox_parked
+from pillarbox.core.inbox import handler_records, pauses
+from pillarbox.db.schema import inbox_event, inbox_event_type, inbox_hold, inbox_parked
 from pillarbox.errors import HandlerMovedError
 from services.waiting import wait_until
 from tests.support.cli.processes import Finished, Inline
@@ -35,23 +36,39 @@ class Shop:
         self.box = Pillarbox(self.engine, broker="database", run_relay=True)
         self.box.install()
 
-    def add(self, *numbers: int) -> None:
+    def add(self, *numbers: int, event_type: str = "placed", to: str = "orders") -> None:
         with self.engine.begin() as connection:
-            self.box.add_all(connection, [Event(n, type="placed", key=str(n)) for n in numbers], to="orders")
+            self.box.add_all(connection, [Event(n, type=event_type, key=str(n)) for n in numbers], to=to)
         assert self.run("relay", "--until-empty", "--broker", "database").code == 0
 
-    def deploy(self, *, atomic: bool = True, start_at: Any = "earliest", **consumers: list[str]) -> None:
-        """Define the consumers of a release, with the full names of their handlers, as a new process would."""
+    def deploy(
+        self,
+        *,
+        atomic: bool = True,
+        start_at: Any = "earliest",
+        types: dict[str, list[str]] | None = None,
+        topics: dict[str, list[str]] | None = None,
+        **consumers: list[str],
+    ) -> None:
+        """Define the consumers of a release, with the full names of their handlers, as a new process would.
+
+        ``types`` and ``topics`` are by consumer, and default to `placed` and `orders`. Other types are ignored.
+        """
         moved_handlers._declared.clear()  # noqa: SLF001
         moved_handlers._started.clear()  # noqa: SLF001
         self.consumers = {}
         for name, handlers in consumers.items():
             failures = FailurePolicy(retry=RetryPolicy(base=600, cap=600))
+            sources = (topics or {}).get(name, ["orders"])
             consumer = Consumer(
-                name, database=self.engine, broker="database", sources=["orders"], start_at=start_at, failures=failures
+                name, database=self.engine, broker="database", sources=sources, start_at=start_at, failures=failures
             )
-            for handler in handlers:
-                consumer.on("placed", atomic=atomic)(self._make_handler(consumer, handler))
+            for event_type in ("placed", "paid"):
+                if event_type in (types or {}).get(name, ["placed"]):
+                    for handler in handlers:
+                        consumer.on(event_type, atomic=atomic)(self._make_handler(consumer, handler))
+                else:
+                    consumer.ignore(event_type)
             self.consumers[name] = consumer
 
     def _make_handler(self, consumer: Consumer, name: str) -> Callable[[Received], None]:
@@ -141,6 +158,112 @@ def test_a_renamed_consumer_takes_the_unfinished_events_along(shop: Shop) -> Non
     shop.finish(6)
 
 
+@pytest.mark.parametrize(
+    ("moved", "before", "after"),
+    [
+        (
+            {"event_type": "paid"},
+            {"types": {"stock": ["placed", "paid"]}},
+            {"types": {"split": ["paid"]}},
+        ),
+        (
+            {"to": "eu"},
+            {"topics": {"stock": ["orders", "eu"]}},
+            {"topics": {"split": ["eu"]}},
+        ),
+    ],
+    ids=["type", "source"],
+)
+def test_a_handler_that_is_split_between_two_consumers_handles_each_event_once(
+    shop: Shop, moved: Any, before: Any, after: Any
+) -> None:
+    shop.add(0, 1, 4)
+    shop.add(2, 3, 5, **moved)
+    shop.deploy(stock=["points"], **before)
+    shop.work_until(lambda: shop.count(inbox_parked) == 2 and len(shop.handled["points"]) == 4)
+    shop.broken.clear()
+
+    shop.deploy(stock=["points"], split=["points"], **after)
+    assert shop.run(*shop.refused("split")).code == 0
+
+    assert shop.count(inbox_parked) == 2
+    shop.add(6)
+    shop.finish(7)
+
+
+def test_a_type_that_a_handler_dropped_earlier_does_not_make_a_renamed_consumer_repeat_events(shop: Shop) -> None:
+    shop.broken.clear()
+    for number, types in enumerate((["placed", "paid"], ["placed"])):
+        shop.add(number)
+        shop.deploy(stock=["points"], types={"stock": types})
+        shop.finish(number + 1)
+
+    shop.deploy(inventory=["points"])
+    assert shop.run(*shop.refused("inventory")).code == 0
+    shop.add(2)
+    shop.finish(3)
+
+
+def test_a_handler_does_not_move_together_with_one_that_has_missed_events(shop: Shop) -> None:
+    shop.broken.clear()
+    for number, handlers in enumerate((["points", "mail"], ["points"])):
+        shop.add(number)
+        shop.deploy(stock=handlers)
+        shop.finish(number + 1)
+
+    shop.deploy(inventory=["points", "mail"])
+    shop.run(*shop.refused("inventory")).assert_stderr("without shop.mail", "--without-records")
+    assert shop.run("move-handlers", "stock", "inventory", "shop.points", "--reason", "renamed").code == 0
+    shop.add(2)
+    shop.finish(3)
+
+
+def test_a_renamed_consumer_stays_paused(shop: Shop) -> None:
+    shop.fail_two_events("points")
+    assert shop.run("pause", "stock", "--reason", "bad release").code == 0
+
+    shop.deploy(inventory=["points"])
+    assert "pillarbox resume" in " ".join(shop.run(*shop.refused("inventory")).out.split())
+
+    with shop.engine.connect() as connection:
+        assert pauses.read_open(connection)["inventory"].reason == "bad release"
+    assert shop.run("resume", "inventory").code == 0
+    shop.finish(6)
+
+
+def test_a_move_that_one_database_refuses_changes_no_other(shop: Shop, tmp_path: Path) -> None:
+    other = Shop(f"sqlite:///{tmp_path / 'other.db'}", shop.inline)
+    for tenant in (shop, other):
+        tenant.fail_two_events("points", "reserve")
+    command = ("move-handlers", "stock", "loyalty", "shop.points", "--reason", "split")
+
+    with other.consumers["stock"].start():
+        other.add(6)
+        wait_until(lambda: 6 in other.handled["reserve"])
+        shop.run(*command, "--inbox", other.url).assert_stderr("still running")
+    with shop.engine.connect() as connection:
+        assert not handler_records.has_events(connection, "loyalty")
+
+    assert shop.run(*command).code == 0  # as if the command had been killed after its first database
+    assert shop.run(*command, "--inbox", other.url).code == 0
+    for tenant, count in ((shop, 6), (other, 7)):
+        tenant.deploy(stock=["reserve"], loyalty=["points"])
+        tenant.finish(count)
+    other.engine.dispose()
+
+
+def test_consumers_with_the_same_handler_start_one_by_one_after_an_upgrade(shop: Shop) -> None:
+    shop.add(0)
+    shop.deploy(eu=["points"], us=["points"])
+    shop.work_until(lambda: len(shop.handled["points"]) == 2 and shop.count(inbox_event) == 2)
+    with shop.engine.begin() as connection:
+        connection.execute(inbox_event_type.update().values(handlers=None))
+
+    for name in ("eu", "us"):
+        shop.deploy(**{name: ["points"]})
+        shop.work_until(lambda: True)
+
+
 def test_a_consumer_without_recorded_handlers_can_be_renamed(shop: Shop) -> None:
     shop.fail_two_events("points")
     with shop.engine.begin() as connection:
@@ -186,6 +309,9 @@ def test_releases_that_move_nothing_start_without_a_command(shop: Shop) -> None:
         {"stock": ["points"]},  # an old process in a rolling deployment
         {"stock": ["points_renamed"]},  # Its name does not matter, because it has a transaction.
         {"stock": ["points"], "second": ["points"]},
+        {"stock": ["points", "old.mail"]},
+        {"stock": ["points", "new.mail"]},
+        {"stock": ["points", "new.mail"], "letters": ["letters.mail"]},
         {"other": ["billing.points"]},
         {"host-2": ["points"], "atomic": False, "start_at": "latest"},
     ]
