@@ -84,7 +84,7 @@ class HandlerMove:
     @property
     def missing_since(self) -> datetime | None:
         """The time since which the old consumer has finished events without one of the handlers, if it has."""
-        return min(filter(None, self.moved.values()), default=None)
+        return min(filter(None, _keep_latest(self.moved).values()), default=None)
 
     def record_without_events(self, connection: Connection) -> None:
         """Let the new consumer start with the handlers, as if they were new."""
@@ -125,8 +125,9 @@ class HandlerMove:
 
     def _refuse_different_periods(self) -> None:
         """The new consumer cannot make up for a period with one handler, and skip that period with another."""
-        if len(set(self.moved.values())) > 1:
-            name = min(key.name for key, since in self.moved.items() if since == self.missing_since)
+        latest = _keep_latest(self.moved)
+        if len(set(latest.values())) > 1:
+            name = min(key.name for key, since in latest.items() if since == self.missing_since)
             raise ConfigError(
                 f"{self.old!r} has finished events without {name}, which the other handlers would repeat.",
                 fix=f"Move the others without it. Then give {name} its own consumer, to make up for those events, or"
@@ -259,7 +260,7 @@ def plan_move(connection: Connection, old: str, new: str, selection: Selection) 
         )
 
     new_names = selection.new_names or {key.name: key.name for key, since in selectable.items() if since is None}
-    moved = _keep_latest({key: since for key, since in selectable.items() if key.name in new_names})
+    moved = {key: since for key, since in selectable.items() if key.name in new_names}
     remaining = {key for key, since in owned.items() if since is None} - moved.keys()
     if (selection.event_types or selection.sources) and not (moved and remaining):
         raise ConfigError(

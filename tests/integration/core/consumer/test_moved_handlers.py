@@ -46,13 +46,14 @@ class Shop:
         *,
         atomic: bool = True,
         start_at: Any = "earliest",
-        types: dict[str, list[str]] | None = None,
+        ignored: dict[str, list[str]] | None = None,
         topics: dict[str, list[str]] | None = None,
         **consumers: list[str],
     ) -> None:
         """Define the consumers of a release, with the full names of their handlers, as a new process would.
 
-        ``types`` and ``topics`` are by consumer, and default to `placed` and `orders`. Other types are ignored.
+        A handler gets the type `placed`, unless it has others, as in `points:placed,paid`. ``topics`` and ``ignored``
+        are by consumer. The default topic is `orders`.
         """
         moved_handlers._declared.clear()  # noqa: SLF001
         moved_handlers._started.clear()  # noqa: SLF001
@@ -63,12 +64,12 @@ class Shop:
             consumer = Consumer(
                 name, database=self.engine, broker="database", sources=sources, start_at=start_at, failures=failures
             )
-            for event_type in ("placed", "paid"):
-                if event_type in (types or {}).get(name, ["placed"]):
-                    for handler in handlers:
-                        consumer.on(event_type, atomic=atomic)(self._make_handler(consumer, handler))
-                else:
-                    consumer.ignore(event_type)
+            for entry in handlers:
+                handler, _, own_types = entry.partition(":")
+                for event_type in own_types.split(",") if own_types else ["placed"]:
+                    consumer.on(event_type, atomic=atomic)(self._make_handler(consumer, handler))
+            for event_type in (ignored or {}).get(name, []):
+                consumer.ignore(event_type)
             self.consumers[name] = consumer
 
     def _make_handler(self, consumer: Consumer, name: str) -> Callable[[Received], None]:
@@ -163,13 +164,13 @@ def test_a_renamed_consumer_takes_the_unfinished_events_along(shop: Shop) -> Non
     [
         (
             {"event_type": "paid"},
-            {"types": {"stock": ["placed", "paid"]}},
-            {"types": {"split": ["paid"]}},
+            {"stock": ["points:placed,paid"]},
+            {"stock": ["points"], "split": ["points:paid"], "ignored": {"stock": ["paid"], "split": ["placed"]}},
         ),
         (
             {"to": "eu"},
-            {"topics": {"stock": ["orders", "eu"]}},
-            {"topics": {"split": ["eu"]}},
+            {"stock": ["points"], "topics": {"stock": ["orders", "eu"]}},
+            {"stock": ["points"], "split": ["points"], "topics": {"split": ["eu"]}},
         ),
     ],
     ids=["type", "source"],
@@ -179,11 +180,11 @@ def test_a_handler_that_is_split_between_two_consumers_handles_each_event_once(
 ) -> None:
     shop.add(0, 1, 4)
     shop.add(2, 3, 5, **moved)
-    shop.deploy(stock=["points"], **before)
+    shop.deploy(**before)
     shop.work_until(lambda: shop.count(inbox_parked) == 2 and len(shop.handled["points"]) == 4)
     shop.broken.clear()
 
-    shop.deploy(stock=["points"], split=["points"], **after)
+    shop.deploy(**after)
     assert shop.run(*shop.refused("split")).code == 0
 
     assert shop.count(inbox_parked) == 2
@@ -193,9 +194,9 @@ def test_a_handler_that_is_split_between_two_consumers_handles_each_event_once(
 
 def test_a_type_that_a_handler_dropped_earlier_does_not_make_a_renamed_consumer_repeat_events(shop: Shop) -> None:
     shop.broken.clear()
-    for number, types in enumerate((["placed", "paid"], ["placed"])):
+    for number, (handler, ignored) in enumerate((("points:placed,paid", []), ("points", ["paid"]))):
         shop.add(number)
-        shop.deploy(stock=["points"], types={"stock": types})
+        shop.deploy(stock=[handler], ignored={"stock": ignored})
         shop.finish(number + 1)
 
     shop.deploy(inventory=["points"])
@@ -216,6 +217,34 @@ def test_a_handler_does_not_move_together_with_one_that_has_missed_events(shop: 
     assert shop.run("move-handlers", "stock", "inventory", "shop.points", "--reason", "renamed").code == 0
     shop.add(2)
     shop.finish(3)
+
+
+def test_a_removed_handler_makes_up_for_missed_events_although_its_other_type_waited(shop: Shop) -> None:
+    shop.broken.clear()
+    for number, handlers in enumerate((["reserve", "points:placed,paid"], ["reserve"])):
+        shop.add(number)
+        shop.deploy(stock=handlers)
+        shop.work_until(lambda: shop.count(inbox_event) == number + 1)  # noqa: B023
+
+    shop.deploy(stock=["reserve"], loyalty=["points:placed,paid"])
+    assert shop.run(*shop.refused("loyalty")).code == 7
+    shop.finish(2)
+
+
+def test_the_suggested_commands_leave_a_handler_the_type_that_stays(shop: Shop) -> None:
+    shop.broken.clear()
+    shop.add(0)
+    shop.deploy(stock=["mail", "points:placed,paid"])
+    shop.finish(1)
+
+    shop.deploy(stock=["points"], split=["mail", "points:paid"])
+    assert shop.run(*shop.refused("split")).code == 0
+    assert shop.run(*shop.refused("split"), "--caught-up").code == 0
+
+    shop.add(1)
+    shop.finish(2)
+    shop.work_until(lambda: len(shop.handled["mail"]) >= 2)
+    assert sorted(shop.handled["mail"]) == [0, 1]
 
 
 def test_a_renamed_consumer_stays_paused(shop: Shop) -> None:
