@@ -89,6 +89,7 @@ def test_each_subscribed_queue_receives_the_event_with_or_without_raw_delivery(s
     ]
     for queue in (raw, wrapped):
         with closing(make_source(sns.url, "stock", [queue], {})) as source:
+            source.competing = not fifo
             source.open()
             (incoming,) = fetch(source, 1)
         assert from_wire(incoming.headers, incoming.body, source=topic, key=incoming.key) == sent

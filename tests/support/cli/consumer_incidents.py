@@ -150,6 +150,9 @@ def misspelled_source(deployment: ConsumerDeployment) -> Incident:
 
     def fix() -> None:
         stop(billing)
+        if deployment.kafka:  # Both consumers have the same handler for this topic, which looks like a move.
+            intend_repeat = ("move-handlers", deployment.name, name, "--without-records", "--reason", "test")
+            assert deployment.cli.run(*intend_repeat, env=deployment.shop.env).code == 0
         deployment.start_consumer(NAME=name, SOURCE=source)
         until(lambda: deployment.count(f"handled WHERE consumer = '{name}'") >= 30, "the second consumer")
 
