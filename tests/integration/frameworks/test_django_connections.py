@@ -155,12 +155,14 @@ from django.db import connection, transaction
 from django.db.backends.signals import connection_created
 from django.utils import timezone, translation
 from pillarbox.core.consumer.running import workers
+from pillarbox.core.consumer.scheduling import worker_growth
 from pillarbox.core.consumer.transactions import connection_pool
 from pillarbox.frameworks.django import Consumer
 from shop.models import Reservation
 from shop.orders import place_order
 
 connection_pool.OVERFLOW_WAIT_SECONDS = connection_pool.IDLE_SECONDS = workers.IDLE_EXIT_SECONDS = 3600
+worker_growth.MAX_GROWN_WORKERS = 5
 call_command("migrate")
 for _ in range(30):
     place_order(1)
@@ -198,7 +200,8 @@ with log.start() as running:
     with stock.start(0), mail.start(0):
         running.wait_until(lambda: stock.stats.applied == mail.stats.applied == 30, 60)
 assert stock.stats.retried == mail.stats.retried == 0
-assert len(opened) <= 6 and all(db.connection is None for db in opened), opened
+assert len(opened) <= 3 + 5, "each consumer checks its database once, and the handlers share five connections"
+assert all(db.connection is None for db in opened), opened
 assert at_starts == {locale()} and after_commits == {("de", "Asia/Tokyo")}, (at_starts, after_commits)
 assert len(cache_clients) <= 10
 """
