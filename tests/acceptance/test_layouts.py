@@ -13,6 +13,7 @@ from typer.main import get_command
 from pillarbox.cli.app import make_app
 from pillarbox.ops.dashboard.actions import ACTIONS
 from tests.support.layouts.checks import ADDED, ALL, ANY, Action, Command, check_layout
+from tests.support.layouts.rows import allow_pruning
 
 REPLAYED = {"parked": "id = 4", "hold": ALL, "inbox_parked": ALL, "inbox_hold": ALL}
 DISCARDED = REPLAYED | {"inbox_event": ADDED}
@@ -26,7 +27,11 @@ ERASED = {
     "event": "id = 2",
     "broker_message": "message_key LIKE '_invalid_'",
     "inbox_erasure": ADDED,
-    "inbox_effect": ALL,
+    "inbox_event": ADDED,
+    # In a shared inbox, the rows of another outbox's events stay.
+    "inbox_effect": "event_id <> '{other_invalid}'",
+    "inbox_parked": "event_id <> '{other_invalid}'",
+    "inbox_hold": "source <> '{other_topic}'",
 }
 RETIRED = dict.fromkeys(("inbox_consumer", "inbox_event_type", "broker_offset"), "consumer = 'stock'")
 BOOKKEEPING = dict.fromkeys(("broker_message", "broker_partition", "partition", "relay", "state", "stats"), ANY)
@@ -37,9 +42,10 @@ TENANT_CASES: list[Command | Action] = [
     Action("discard", "failures", DISCARDED),
 ]
 SERVICE_CASES = [
-    Command("erase order invalid --yes", ERASED | EMPTIED_INBOX),
+    Command("erase order invalid --yes", ERASED),
     Command("cancel {scheduled}", CANCELED),
     Command("redirect ordres orders --yes", {"event": "id = 6", "partition": ANY}),
+    Command("move-handlers stock depot --without-records --reason test", {"inbox_event_type": ADDED}, needs="inbox"),
 ]
 CASES = [
     *TENANT_CASES,
@@ -68,9 +74,8 @@ CASES = [
     Command("resume mail", RESUMED, needs="inbox"),
     Command("effects resolve {effect} --not-done", {"inbox_effect": "effect_id = '{effect}'"}, needs="inbox"),
     Command("reprocess stock --since 1d --dry-run", needs="inbox", exit_code=None),
-    Command("move-handlers stock depot --without-records --reason test", {"inbox_event_type": ADDED}, needs="inbox"),
     Command("retire stock --reason test --yes", EMPTIED_INBOX | RETIRED),
-    Command("prune --keep 0s", {"event": "id <= 2", "receipt": ALL} | BOOKKEEPING),
+    Command("prune --keep 0s", {"event": "id <= 2", "receipt": ALL} | BOOKKEEPING, prepare=allow_pruning),
     Command("prune --part inbox", {"inbox_event": "applied_at < '2021-01-01'"}, needs="inbox"),
     Command("ack no-relay --reason test", {"audit": ADDED}, needs_selection=True),
     Command("switch-broker --reason test", {"audit": ADDED, "state": ANY}, needs_selection=True),

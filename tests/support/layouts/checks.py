@@ -29,11 +29,13 @@ class Command:
     Attributes:
         line: The command line. With a placeholder, such as `{scheduled}`, it runs once for each half's value.
         changes: The condition for the rows that must change or disappear, by table. No other row may change.
+            `{other_invalid}` and `{other_topic}` belong to an unselected outbox with the same inbox, or are empty.
         shows: A text that the output must have for each selected half, and must not have for another.
         needs: The kind of tables that a selected half must have. Otherwise the exit code is not checked.
         exit_code: None if it depends on the layout.
         needs_selection: The command must refuse to run without `--outbox`.
         needs_all_outboxes: The command rightly fails on a half without an outbox, so that half is never selected.
+        prepare: Changes the history of each outbox, selected or not, for this command only.
     """
 
     line: str
@@ -43,6 +45,7 @@ class Command:
     exit_code: int | None = 0
     needs_selection: bool = False
     needs_all_outboxes: bool = False
+    prepare: Callable[[Deployment, Half], None] | None = None
 
 
 @dataclass(frozen=True)
@@ -78,6 +81,23 @@ class _Checker:
         self._before = tables.read_all()
 
     def check_command(self, command: Command) -> None:
+        if command.prepare is None:
+            self._check_selections(command)
+            return
+
+        history = self._before
+        for half in self._producers:
+            command.prepare(self._deployment, half)
+        self._before = self._tables.read_all()
+
+        self._check_selections(command)
+
+        for key, rows in history.items():
+            if rows != self._before[key]:
+                self._tables.restore(*key, rows)
+        self._before = history
+
+    def _check_selections(self, command: Command) -> None:
         halves = self._deployment.halves
         has_id = "{" in command.line
         subjects = [[half] for half in self._producers] if has_id else [self._producers]
@@ -115,8 +135,15 @@ class _Checker:
                 if is_expected or half not in selected:
                     assert (text in finished.out) == is_expected, (text, finished)
 
-        changes = {table: condition.format(**values) for table, condition in command.changes.items()}
+        other = self._describe_other_outbox(selected)
+        changes = {table: condition.format(**values, **other) for table, condition in command.changes.items()}
         self._compare(line, run, changes, parts)
+
+    def _describe_other_outbox(self, selected: list[Half]) -> dict[str, str]:
+        for half in self._producers:
+            if half not in selected and half.parts.get("inbox") == selected[0].receiver:
+                return {"other_invalid": self._values[half.name]["invalid"], "other_topic": half.topic}
+        return {"other_invalid": "", "other_topic": ""}
 
     def check_action(self, action: Action) -> None:
         for half in self._deployment.halves:

@@ -15,7 +15,7 @@ from pillarbox.db.schema import BROKER_TABLES, inbox_metadata, outbox_metadata
 from pillarbox.effects import Effects
 from services.waiting import wait_until
 from tests.support.cli.shop import Shop
-from tests.support.layouts.deployment import Half, Part
+from tests.support.layouts.deployment import Deployment, Half, Part
 
 _TABLES: dict[str, Iterable[Table]] = {
     "outbox": [table for table in outbox_metadata.sorted_tables if table not in BROKER_TABLES],
@@ -106,6 +106,15 @@ def pause_mail(half: Half) -> None:
     with engine.begin() as connection:
         pauses.begin(connection, consumer="mail", by="ann", reason="maintenance")
     engine.dispose()
+
+
+def allow_pruning(deployment: Deployment, half: Half) -> None:
+    """Close the finding that stops pruning, and make the published events much older than the consumers' delay."""
+    finished = deployment.run("ack", "broker-changed", "--resolved", "--reason", "test", "--outbox", half.name)
+    assert finished.code == 0, finished
+
+    half.shop.execute("UPDATE pillarbox_event SET recorded_at = '2020-01-01' WHERE id <= 2")
+    half.shop.execute("UPDATE pillarbox_receipt SET sent_at = '2020-01-01'")
 
 
 class Tables:

@@ -17,10 +17,13 @@ from pillarbox.core.inbox.handler_moves import HandlerMove, Selection, plan_move
 from pillarbox.core.inbox.operator_actions import Operator
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.dialects import dialect_of
+from pillarbox.db.inspection import has_table
 from pillarbox.db.queries.audit_log import OpenAuditEntry
 from pillarbox.db.raw_sql import execute
+from pillarbox.db.schema import inbox_event
 from pillarbox.errors import ConfigError, DatabaseUnavailableError, HandlerMovedError
 from pillarbox.ops.queries.consumer_health import is_running
+from pillarbox.ops.queries.systems import InboxAccess
 from pillarbox.ops.search.wiring import open_systems
 from pillarbox.support.config import Config
 from pillarbox.wiring.brokers import list_database_brokers
@@ -80,8 +83,9 @@ def move_handlers(
             problems = " ".join(f"Outbox {gap.system}: {gap.reason}" for gap in systems.unavailable)
             raise DatabaseUnavailableError(problems, fix="Repeat the command when all databases respond.")
 
+        installed = filter(_has_inbox, systems.inboxes)
         plan = partial(plan_move, old=old, new=new, selection=selection)
-        moves = [(database, move) for database in systems.inboxes if (move := database.transactions.read(plan))]
+        moves = [(database, move) for database in installed if (move := database.transactions.read(plan))]
         if not moves:
             raise ConfigError(
                 f"There is no consumer {old!r}, or its handlers have already moved.",
@@ -101,6 +105,11 @@ def move_handlers(
         if result.missing_since is None:
             _copy_offsets(outboxes, old, new, [move for _, move in moves])
     return result
+
+
+def _has_inbox(database: InboxAccess) -> bool:
+    """Return False for a configured database that has only an outbox. A database from ``--inbox`` must have one."""
+    return not database.optional or database.transactions.read(partial(has_table, name=inbox_event.name))
 
 
 def _require_stopped(connection: Connection, move: HandlerMove) -> None:
