@@ -190,10 +190,15 @@ def test_events_that_went_to_the_wrong_broker_reach_the_right_one(workload: Work
     workload.publish()
     workload.broker = right
 
-    for service in workload.services:
+    def catch_up(service: Service) -> Page:
         page = Page("wrong-broker", workload, URL=right, NAME=service.name)
         page.run("switch-broker --broker")
-        page.reconcile_and_requeue()
+        page.says("Let the consumer catch up")
+        workload.work(service)
+        return page
+
+    catch_up(workload.stock).reconcile_and_requeue()
+    catch_up(workload.mail).run("reconcile")  # It has received the requeued events too, so it lacks none.
 
     workload.finish()
     workload.assert_applied_once()

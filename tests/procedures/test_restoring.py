@@ -136,6 +136,8 @@ def test_the_events_that_a_restored_broker_lacks_are_published_again(workload: W
 
     page = Page("broker-changed", workload)
     assert "broker-changed" in page.run("status", code=1).out
+    page.says("Let the consumers catch up")
+    workload.consume()
     page.reconcile_and_requeue()
     page.run("ack")
 
