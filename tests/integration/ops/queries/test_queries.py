@@ -7,6 +7,7 @@ import pytest
 from sqlalchemy import text
 
 from pillarbox import install
+from pillarbox.core.inbox.deduplication_sql import insert_records
 from pillarbox.core.relay.repair.failures import FailureFilter
 from pillarbox.core.relay.store import FailureCause
 from pillarbox.db import clock
@@ -134,6 +135,19 @@ def test_replay_ignores_events_that_failed_after_its_snapshot(outbox: SqlOutbox,
     remaining = actions.take_snapshot(RelayOwner(transactions), FailureFilter())[0]
     assert ([*remaining.row_ids], remaining.possibly_delivered) == ([ids[0], new], 1)
     assert make_plan(Failures([RelayOwner(transactions)]), "replay", ["订单"]).left_out == {"订单": "no such event"}
+
+
+@pytest.mark.matrix("each_case_and_database")
+def test_a_period_includes_the_inbox_records_of_its_first_moment(outbox: SqlOutbox, transactions: Transactions) -> None:
+    install(outbox.engine, ["inbox"])
+    transactions.write(lambda connection: insert_records(connection, "stock", ["first"]))
+
+    def scan(since: datetime) -> list[tuple[str, datetime]]:
+        return transactions.read(lambda connection: inbox_sql.scan_records(connection, "stock", since, ""))[0]
+
+    ((_, applied_at),) = scan(datetime(2000, 1, 1, tzinfo=UTC))
+    assert scan(applied_at) == [("first", applied_at)]
+    assert scan(applied_at + timedelta(microseconds=1)) == []
 
 
 def test_reconcile_pages_through_the_inbox_and_custom_queries_cannot_write(
