@@ -15,7 +15,7 @@ from typing import Any, Final
 from sqlalchemy import Connection, event
 
 from pillarbox.core.inbox.deduplication_sql import INBOX_TABLE, QUALIFY_KEY
-from pillarbox.db.dialects import POSTGRES, dialect_of
+from pillarbox.db.dialects import POSTGRES, dialect_of, quote_name
 from pillarbox.db.naming import MAX_CACHED_SQL_LENGTH
 from pillarbox.db.raw_sql import execute
 from pillarbox.db.schema import inbox_metadata
@@ -48,6 +48,10 @@ def pin_inbox_schema(connection: Connection, is_handler_running: Callable[[], bo
         return
 
     qualifier = quote(schema)
+    if dialect_of(connection) is POSTGRES and "%" in schema:
+        # psycopg expects "%%", but `CombinedStatements` bypasses psycopg. A Unicode escape is correct for both.
+        qualifier = "U&" + quote_name(connection, schema).replace("\\", "\\\\").replace("%", r"\0025")
+
     connection.info[_RESTORE_KEY] = restore
     connection.info[QUALIFY_KEY] = partial(_qualify_cached, schema=qualifier)
 
@@ -66,17 +70,11 @@ def find_inbox_table(connection: Connection) -> str:
     if not dialect.has_server:
         return INBOX_TABLE
 
-    if dialect is POSTGRES:
-        sql = _FIND_POSTGRES_SCHEMA
-        quote = '"'
-    else:
-        sql = "SELECT DATABASE()"
-        quote = "`"
-
+    sql = _FIND_POSTGRES_SCHEMA if dialect is POSTGRES else "SELECT DATABASE()"
     schema = execute(connection, sql).scalar()
     if schema is None:
         return INBOX_TABLE
-    return f"{quote}{schema.replace(quote, 2 * quote)}{quote}.{INBOX_TABLE}"
+    return f"{quote_name(connection, schema)}.{INBOX_TABLE}"
 
 
 def restore_schema(connection: Connection) -> None:

@@ -19,7 +19,17 @@ from pillarbox.db.dialects.postgres import PostgresDialect
 from pillarbox.db.dialects.sqlite import SqliteDialect
 from pillarbox.errors import InvalidUrlError
 
-__all__ = ["MYSQL", "POSTGRES", "SQLITE", "AdvisoryLock", "Dialect", "dialect_of", "is_mariadb", "with_index"]
+__all__ = [
+    "MYSQL",
+    "POSTGRES",
+    "SQLITE",
+    "AdvisoryLock",
+    "Dialect",
+    "dialect_of",
+    "is_mariadb",
+    "quote_name",
+    "with_index",
+]
 
 POSTGRES: Final[Dialect] = PostgresDialect()
 MYSQL: Final[Dialect] = MysqlDialect()
@@ -44,6 +54,15 @@ def dialect_of(source: Connection | Engine | str) -> Dialect:
 def is_mariadb(connection: Connection) -> bool:
     """Return True if the server is MariaDB, even if the URL starts with ``mysql://``."""
     return bool(getattr(connection.dialect, "is_mariadb", False))
+
+
+def quote_name(connection: Connection, name: str) -> str:
+    """Quote an identifier for a parameter's value, or for SQL that another program runs.
+
+    SQLAlchemy's own quoting also doubles percent signs, which a driver undoes only in the text of a statement.
+    """
+    quote = "`" if dialect_of(connection) is MYSQL else '"'
+    return f"{quote}{name.replace(quote, 2 * quote)}{quote}"
 
 
 def with_index(query: Select[Any], table: Table, index: str = "PRIMARY") -> Select[Any]:

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 from sqlalchemy import Connection, text
 
-from pillarbox.db.dialects import POSTGRES, dialect_of
+from pillarbox.db.dialects import POSTGRES, dialect_of, quote_name
 from pillarbox.db.inspection import find_schemas_outside_search_path
 from pillarbox.db.migrations.scripts import REVISION_TABLES, Part
 from pillarbox.db.naming import naming_of
@@ -74,7 +74,7 @@ def use_schema(connection: Connection, schema: str) -> AbstractContextManager[No
     """Find and create tables only in this schema during the block. An empty name changes nothing."""
     if not schema:
         return nullcontext()
-    return local_setting(connection, "search_path", connection.dialect.identifier_preparer.quote_identifier(schema))
+    return local_setting(connection, "search_path", quote_name(connection, schema))
 
 
 @contextmanager

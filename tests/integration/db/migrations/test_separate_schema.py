@@ -6,13 +6,13 @@ from pathlib import Path
 
 import psycopg
 import pytest
-from sqlalchemy import Engine, NullPool, create_engine, inspect, make_url
+from sqlalchemy import Connection, Engine, NullPool, create_engine, inspect, make_url
 
 from pillarbox import Event, Pillarbox, Received, install
 from pillarbox.core.retention.archive import create_archive
 from pillarbox.db.migrations.offline import ddl
 from pillarbox.db.migrations.scripts import PARTS
-from pillarbox.errors import ConfigError
+from pillarbox.errors import ConfigError, MigrationLockedError
 from services.waiting import wait_until
 from tests.support.databases.revisions import CURRENT, add_revisions, run_script
 
@@ -70,6 +70,33 @@ def test_each_part_is_migrated_in_its_own_schema(
     assert names_in(engine, "public") == {"invoices"}
     assert "outbox_addition" in names_in(engine, "events")
     assert "inbox_addition" in names_in(engine, "Acme-1")
+
+
+def test_a_schema_with_a_percent_sign_is_installed_migrated_and_used(
+    url: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    run_script(url, 'CREATE SCHEMA "50%off"')
+    engine = connect(url, '"50%off"')
+    pillarbox, handled = Pillarbox(engine, broker="database", run_relay=True, run_consumers=True), []
+
+    @pillarbox.consumer("stock", sources=["orders"]).on("placed")
+    def handle(event: Received, connection: Connection) -> None:
+        handled.append(event.id)
+
+    pillarbox.install()
+    with engine.begin() as connection:
+        pillarbox.add(connection, Event({}, type="placed"), to="orders")
+    with pillarbox.running(), engine.connect() as connection:
+        wait_until(lambda: connection.exec_driver_sql("SELECT max(applied_at) FROM pillarbox_inbox_event").scalar())
+    assert len(handled) == 1
+
+    add_revisions(monkeypatch, tmp_path, {"inbox": ["ALTER TABLE pillarbox_inbox_event ADD COLUMN note TEXT"]})
+    with engine.connect() as handler:
+        handler.exec_driver_sql("SELECT count(*) FROM pillarbox_inbox_event")
+        with pytest.raises(MigrationLockedError):
+            install(engine, ["inbox"], timeout=0.1)
+    install(engine, ["inbox"])
+    assert "note" in {column["name"] for column in inspect(engine).get_columns("pillarbox_inbox_event")}
 
 
 def test_a_missing_part_is_created_beside_the_existing_tables(url: str) -> None:
