@@ -238,6 +238,26 @@ def test_a_selection_does_not_hide_that_the_database_is_unavailable(
     page.get_by_text("There is no SQLite file").first.wait_for()
 
 
+def test_a_selection_survives_a_refresh_while_another_database_stays_unavailable(
+    new_page: Any, dashboard: DashboardHarness, tmp_path: Path
+) -> None:
+    dashboard.add("10046", "10047")
+    dashboard.shop.dead_letter_all("too large")
+    application = dashboard.application(inboxes=[f"sqlite:///{tmp_path / 'missing.db'}"])
+
+    with socket.create_server(("127.0.0.1", 0)) as listener, running(application, listener):
+        page = new_page()
+        page.goto(f"http://127.0.0.1:{listener.getsockname()[1]}/ops/outbox/failures")
+        page.get_by_text("There is no SQLite file").first.wait_for()
+        page.click(".selection summary")
+        page.check("[name=id0]")
+
+        page.evaluate("new Promise((done) => document.addEventListener('htmx:afterRequest', () => done()))")
+
+        assert page.is_checked("[name=id0]")
+        assert page.is_visible("#selecting")
+
+
 def test_page_refreshes_in_place_pauses_when_hidden_and_shows_when_it_is_stale(
     new_page: Any, dashboard: DashboardHarness, dashboard_url: str
 ) -> None:
