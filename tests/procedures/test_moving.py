@@ -193,8 +193,8 @@ def test_events_that_went_to_the_wrong_broker_reach_the_right_one(workload: Work
     def catch_up(service: Service) -> Page:
         page = Page("wrong-broker", workload, URL=right, NAME=service.name)
         page.run("switch-broker --broker")
-        page.says("Let the consumer catch up")
-        workload.work(service)
+        page.says("Let all consumers catch up")
+        workload.work()
         return page
 
     catch_up(workload.stock).reconcile_and_requeue()
