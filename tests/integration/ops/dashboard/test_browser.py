@@ -243,12 +243,14 @@ def test_a_selection_survives_a_refresh_while_another_database_stays_unavailable
 ) -> None:
     dashboard.add("10046", "10047")
     dashboard.shop.dead_letter_all("too large")
-    application = dashboard.application(inboxes=[f"sqlite:///{tmp_path / 'missing.db'}"])
+    without_tables = tmp_path / "empty.db"
+    without_tables.touch()
+    application = dashboard.application(inboxes=[f"sqlite:///{without_tables}"])
 
     with socket.create_server(("127.0.0.1", 0)) as listener, running(application, listener):
         page = new_page()
         page.goto(f"http://127.0.0.1:{listener.getsockname()[1]}/ops/outbox/failures")
-        page.get_by_text("There is no SQLite file").first.wait_for()
+        page.wait_for_selector(".unavailable:not([data-pending])")
         page.click(".selection summary")
         page.check("[name=id0]")
 
