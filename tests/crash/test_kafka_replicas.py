@@ -10,7 +10,9 @@ from contextlib import closing
 import pytest
 from confluent_kafka.admin import AdminClient
 
+from pillarbox.brokers.kafka.client import KafkaClients
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
+from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable, Unknown
 from pillarbox.events.destination import Topic
 from pillarbox_lab.brokers import open_publisher
@@ -18,6 +20,7 @@ from pillarbox_lab.conformance.publisher_harness import message
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
 from pillarbox_lab.sandboxes.kafka import observe_topics
 from services.faults import ended, killed
+from services.waiting import wait_until
 from tests.support.brokers.outages import in_topic, inject_fault, leader, wait_until_in_sync
 from tests.support.brokers.publisher_pump import OrderedPump, copies
 
@@ -46,13 +49,22 @@ def test_broker_restart_causes_no_loss_duplicate_or_reordering(
 def test_topic_with_too_few_replicas_is_unavailable_while_other_topics_work(
     kafka_url: str, kafka_admin: AdminClient, make_topic: Callable[..., str]
 ) -> None:
-    """The broker returns NOT_ENOUGH_REPLICAS for this topic only, and `observe_topics` shows the missing replica."""
+    """The broker returns NOT_ENOUGH_REPLICAS for this topic only, and `observe_topics` shows the missing replica.
+
+    The killed broker is the one that the publisher asks for the topic's settings. Kafka names it at random.
+    """
     strict, other = Topic(make_topic(1, min_insync_replicas="3")), Topic(make_topic(1))
     # The timeout must be longer than the time that the controller needs to notice the missing broker.
-    with closing(KafkaPublisher.from_url(kafka_url, timeout=15)) as publisher:
+    clients = KafkaClients(parse_kafka_url(kafka_url, timeout=15))
+    with closing(KafkaPublisher(clients.url, timeout=15, client=clients)) as publisher:
         publisher.open()
         assert set(map(type, publisher.publish([message(strict), message(other)]))) == {Confirmed}
-        with inject_fault(killed, f"kafka{leader(kafka_admin, strict.name) % 3 + 1}"):
+        follower = leader(kafka_admin, strict.name) % 3 + 1
+        wait_until(
+            lambda: clients.admin().list_topics(strict.name, timeout=10).controller_id == follower,
+            what="Kafka to name the follower as its controller",
+        )
+        with inject_fault(killed, f"kafka{follower}"):
             deadline = time.monotonic() + 60
             while True:
                 strict_outcome, other_outcome = publisher.publish([message(strict), message(other)])
