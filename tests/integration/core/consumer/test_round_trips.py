@@ -52,7 +52,11 @@ def count_prepared_runs(session: Session) -> int:
     return int(session.scalar(text(sql)) or 0)
 
 
-def test_an_event_with_one_statement_takes_three_round_trips(service: Service, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("keys", "round_trips"), [(MANY, 2), (1, 3)])
+def test_an_event_with_one_statement_takes_two_round_trips_if_another_key_waits_and_otherwise_three(
+    service: Service, tmp_path: Path, keys: int, round_trips: int
+) -> None:
+    harness = service.harness
     with (tmp_path / "trace").open("w") as trace:
 
         def work(session: Session, event: Received[Thing]) -> None:
@@ -62,10 +66,13 @@ def test_an_event_with_one_statement_takes_three_round_trips(service: Service, t
             elif event.payload.n == MANY - 1:
                 get_driver(session).pgconn.untrace()
 
-        consumer = service.consume(service.consumer(work, workers=1), MANY)
+        consumer = service.consumer(work, workers=1)
+        harness.send(*[harness.message(n, key=f"k{n % keys}") for n in range(MANY)])
+        with consumer.start() as running:
+            harness.wait_until_finished(running, consumer, MANY)
 
-    assert (tmp_path / "trace").read_text().count("ReadyForQuery") == 2 * 3
-    assert service.harness.inbox_count(consumer) == MANY
+    assert (tmp_path / "trace").read_text().count("ReadyForQuery") == 2 * round_trips
+    assert harness.inbox_count(consumer) == MANY
 
 
 @pytest.mark.parametrize("event_id", ["it's", "back\\slash", "'); COMMIT; --", "100% ? $1 pillarbox_inbox_hold", "é€"])

@@ -134,7 +134,10 @@ class BorrowedConnection:
         return self
 
     def release(self) -> None:
-        """Give the connection back to its pool, if it has one. Close it instead if it may be in a bad state."""
+        """Give the connection back to its pool, if it has one. Close it instead if it may be in a bad state.
+
+        A connection on which the next transaction has already begun stays with this worker.
+        """
         opened = self._opened
         if opened is None or self._must_reconnect or not self._is_reusable(opened):
             self.close()
@@ -142,7 +145,7 @@ class BorrowedConnection:
 
         opened.reset_tenant()
         opened.used_at = time.monotonic()
-        if self._borrower is not None:
+        if self._borrower is not None and not (opened.combined and opened.combined.has_begun_early):
             self._use(None)
             self._borrower.pool.give_back(self._borrower)
 
