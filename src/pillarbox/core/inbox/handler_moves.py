@@ -79,7 +79,7 @@ class HandlerMove:
 
     @property
     def sources(self) -> set[str]:
-        return {key.source for key in self.moved}
+        return {key.source for key in _keep_latest(self.moved)}
 
     @property
     def missing_since(self) -> datetime | None:
@@ -191,7 +191,7 @@ class HandlerMove:
 
     def _is_moved(self) -> ColumnElement[bool]:
         """Select the handlers' parked events. If no handler remains, include malformed messages and unknown types."""
-        return _is_parked_for(self.moved) if self.remaining else true()
+        return _is_parked_for(_keep_latest(self.moved)) if self.remaining else true()
 
     def _copy_subscriptions(self, connection: Connection) -> None:
         """Keep the positions that reveal gaps, and keep start_at="latest" from skipping the events that wait."""

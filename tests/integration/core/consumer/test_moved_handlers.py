@@ -205,6 +205,20 @@ def test_a_type_that_a_handler_dropped_earlier_does_not_make_a_renamed_consumer_
     shop.finish(3)
 
 
+def test_a_handler_does_not_take_along_the_parked_events_of_a_type_that_it_has_dropped(shop: Shop) -> None:
+    shop.broken = {"mail"}
+    shop.add(0)
+    shop.deploy(stock=["points:placed,paid", "mail:paid"])
+    shop.work_until(lambda: shop.count(inbox_event) == 1)
+    shop.add(5, event_type="paid")
+    shop.deploy(stock=["points", "mail:paid"])
+    shop.work_until(lambda: shop.count(inbox_parked) == 1)
+
+    shop.deploy(stock=["mail:paid"], loyalty=["points"], ignored={"stock": ["placed"], "loyalty": ["paid"]})
+    assert shop.run(*shop.refused("loyalty")).code == 0
+    assert shop.count(inbox_parked) == 1
+
+
 def test_a_handler_does_not_move_together_with_one_that_has_missed_events(shop: Shop) -> None:
     shop.broken.clear()
     for number, handlers in enumerate((["points", "mail"], ["points"])):
