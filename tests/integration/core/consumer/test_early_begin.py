@@ -19,6 +19,7 @@ from pillarbox.core.inbox.deduplication_sql import (
     insert_record,
     start_records_with_lock_timeout,
 )
+from pillarbox.db.connections import round_trips
 from pillarbox.db.connections.round_trips import PREPARE_AFTER
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
@@ -44,6 +45,11 @@ def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
 @pytest.fixture(params=[create_engine, create_async_engine])
 def service(request: pytest.FixtureRequest, database: Engine) -> Service:
     return Service(ConsumerHarness(InMemory(), database), request.param(database.url, poolclass=NullPool))
+
+
+@pytest.fixture(autouse=True)
+def begin_early_on_a_slow_machine_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(round_trips, "MAX_BUSY_SECONDS", 600)
 
 
 @pytest.fixture

@@ -1,5 +1,6 @@
 """With psycopg 3, the inbox record's two steps share their round trips with BEGIN and COMMIT."""
 
+import pickle
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -7,10 +8,12 @@ from typing import Any
 
 import pytest
 from sqlalchemy import Connection, Engine, NullPool, create_engine, event, text
+from sqlalchemy.exc import DatabaseError, IntegrityError
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Received, install
+from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.core.consumer.transactions import borrowed_connection
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
 from pillarbox.core.inbox.deduplication_sql import (
@@ -19,7 +22,8 @@ from pillarbox.core.inbox.deduplication_sql import (
     start_records_with_lock_timeout,
 )
 from pillarbox.db.application.sessions import same_engine
-from pillarbox.db.connections.round_trips import PREPARE_AFTER, find_combined_statements
+from pillarbox.db.connections.round_trips import PREPARE_AFTER, CombinedStatements, find_combined_statements
+from pillarbox.support.process.cpu_budget import CpuBudget
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
 from services.access import unique
 from tests.support.brokers.memory import InMemory
@@ -52,22 +56,32 @@ def count_prepared_runs(session: Session) -> int:
     return int(session.scalar(text(sql)) or 0)
 
 
-@pytest.mark.parametrize(("keys", "round_trips"), [(MANY, 2), (1, 3)])
-def test_an_event_with_one_statement_takes_two_round_trips_if_another_key_waits_and_otherwise_three(
-    service: Service, tmp_path: Path, keys: int, round_trips: int
+@pytest.mark.parametrize(
+    ("situation", "round_trips"),
+    [("backlog", 2), ("one key", 3), ("pooler", 3), ("CPU budget", 3), ("statistics are due", 3)],
+)
+def test_the_round_trips_of_an_event_with_one_statement(
+    service: Service, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, situation: str, round_trips: int
 ) -> None:
     harness = service.harness
+    monkeypatch.setattr(f"{CombinedStatements.__module__}.MAX_BUSY_SECONDS", 0 if "statistics" in situation else 600)
+    if situation == "pooler":
+        engine = getattr(service.engine, "sync_engine", service.engine)
+        event.listen(engine, "do_connect", lambda *arguments: arguments[-1].update(prepare_threshold=None))
+
     with (tmp_path / "trace").open("w") as trace:
 
         def work(session: Session, event: Received[Thing]) -> None:
             session.execute(text("SELECT 1"))
+            if situation == "CPU budget":
+                runtime_of(consumer).budget = CpuBudget(1.0)
             if event.payload.n == MANY - 3:  # By now, each statement is prepared.
                 get_driver(session).pgconn.trace(trace.fileno())
             elif event.payload.n == MANY - 1:
                 get_driver(session).pgconn.untrace()
 
         consumer = service.consumer(work, workers=1)
-        harness.send(*[harness.message(n, key=f"k{n % keys}") for n in range(MANY)])
+        harness.send(*[harness.message(n, key="k" if situation == "one key" else f"k{n}") for n in range(MANY)])
         with consumer.start() as running:
             harness.wait_until_finished(running, consumer, MANY)
 
@@ -138,6 +152,32 @@ def test_a_deferred_constraint_fails_the_attempt_and_keeps_its_details(service: 
     consumer = service.consume(service.consumer(work))
 
     assert (len(service.harness.effects()), consumer.stats.retried, constraints) == (1, 1, ["twice"])
+
+
+@pytest.mark.parametrize(
+    ("code", "error_class"), [("23505", IntegrityError), ("23U01", IntegrityError), ("ZZ001", DatabaseError)]
+)
+def test_an_error_at_the_commit_has_the_drivers_class_and_can_be_pickled(
+    database: Engine, code: str, error_class: type[DatabaseError]
+) -> None:
+    install(database)
+    name = unique("consumer")
+    with closing(InboxConnection(InboxConnection.prepare_engine(database))) as inbox:
+        connection = inbox.begin()
+        start_records_with_lock_timeout(connection, name, ["id"], inbox.idle_timeout)
+        connection.exec_driver_sql(f"""
+            CREATE TEMP TABLE checked (n int);
+            CREATE FUNCTION pg_temp.refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE SQLSTATE ''{code}''; END';
+            CREATE CONSTRAINT TRIGGER refuse AFTER INSERT ON checked INITIALLY DEFERRED
+                FOR EACH ROW EXECUTE FUNCTION pg_temp.refuse();
+            INSERT INTO checked VALUES (1)
+        """)
+        finish_records_by_commit(connection, name, ["id"])
+        with pytest.raises(DatabaseError) as raised:
+            inbox.commit()
+
+    assert (type(raised.value), raised.value.orig.sqlstate) == (error_class, code)
+    assert str(pickle.loads(pickle.dumps(raised.value)).orig) == str(raised.value.orig)
 
 
 @pytest.mark.parametrize("level", ["READ COMMITTED", "SERIALIZABLE"])
@@ -244,11 +284,11 @@ def reserve(event):
         transaction.on_commit(lambda: committed.append(Reservation.objects.count()))
         commit = connection.commit  # After an `add`, Pillarbox replaces this method to keep the order of events.
         connection.commit = lambda: (states.append(connection.connection.info.transaction_status.name), commit())
-    if len(calls) == 3:
+    if len(calls) == 15:
         consumer.stop()
 
 call_command("migrate")
-for number in range(3):
+for number in range(15):
     place_order(number + 1)
 call_command("pillarbox", "relay", "--until-empty")
 consumer.run()
@@ -262,5 +302,5 @@ def test_a_django_handler_takes_three_round_trips_too(database_url: str, tmp_pat
     project = Project(tmp_path, database_url)
     project.settings |= {"INSTALLED_APPS": ["shop", "pillarbox.frameworks.django"], "MIDDLEWARE": []}
     output = run_script(project, COUNT_DJANGOS_ROUND_TRIPS)
-    assert "round_trips=3 committed=[2] rows=3" in output
+    assert "round_trips=3 committed=[2] rows=15" in output
     assert "at the commit with a callback: INTRANS" in output
