@@ -269,13 +269,16 @@ from pillarbox.frameworks.django import Consumer
 from shop.models import Reservation
 from shop.orders import place_order
 
+connection.settings_dict["OPTIONS"]["prepare_threshold"] = 5  # Even so, no commit may begin the next transaction.
 consumer = Consumer("stock", sources=["orders"], settings=ConsumerSettings(workers=1))
-calls, committed, states = [], [], []
+calls, committed, states, has_record = [], [], [], set()
 trace = tempfile.NamedTemporaryFile("r")
 
 @consumer.on("order.placed")
 def reserve(event):
     calls.append(event.id)
+    if len(calls) > 2:
+        has_record.add(connection.connection.execute("SELECT txid_current_if_assigned() IS NOT NULL").fetchone()[0])
     Reservation.objects.create(order_id=event.aggregate[1])
     if len(calls) == 1:
         connection.connection.pgconn.trace(trace.fileno())
@@ -294,6 +297,7 @@ call_command("pillarbox", "relay", "--until-empty")
 consumer.run()
 print(f"round_trips={open(trace.name).read().count('ReadyForQuery')} {committed=} rows={Reservation.objects.count()}")
 print(f"at the commit with a callback: {states[0]}")
+print(f"each transaction has written its own record: {has_record}")
 """
 
 
@@ -304,3 +308,4 @@ def test_a_django_handler_takes_three_round_trips_too(database_url: str, tmp_pat
     output = run_script(project, COUNT_DJANGOS_ROUND_TRIPS)
     assert "round_trips=3 committed=[2] rows=15" in output
     assert "at the commit with a callback: INTRANS" in output
+    assert "each transaction has written its own record: {True}" in output
