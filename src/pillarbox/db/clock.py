@@ -26,6 +26,11 @@ def after(connection: Connection, seconds: str) -> str:
     return dialect_of(connection).now_plus(seconds)
 
 
+def is_since(column: ColumnElement[Any], moment: datetime) -> ColumnElement[bool]:
+    """Return ``column >= moment``. SQLite compares text, in which a stored "00.123" is less than "00.123000"."""
+    return column > moment - timedelta.resolution
+
+
 def ago(connection: Connection, seconds: float) -> str:
     """Return SQL for the time ``seconds`` ago. Unlike `after`, it can limit an index scan on PostgreSQL."""
     return dialect_of(connection).as_index_bound(after(connection, f"{-seconds:.6f}"))

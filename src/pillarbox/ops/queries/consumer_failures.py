@@ -17,6 +17,7 @@ from sqlalchemy.types import NullType
 from pillarbox.core.inbox import parking
 from pillarbox.core.inbox.holds import lock_holds
 from pillarbox.core.relay.repair.failures import FAILED_STATES, PAGE_SIZE, FailureFilter
+from pillarbox.db import clock
 from pillarbox.db.clock import aware
 from pillarbox.db.dialects import with_index
 from pillarbox.db.inspection import has_table
@@ -129,7 +130,7 @@ def search(connection: Connection, criteria: EventFilter, limit: int, consumer: 
         conditions.append(or_(_has_id(term), _parked.message_key == json.dumps(term), match_term(inbox_parked, term)))
 
     if criteria.since:
-        conditions.append(_parked.parked_at >= criteria.since)
+        conditions.append(clock.is_since(_parked.parked_at, criteria.since))
     if criteria.until:
         conditions.append(_parked.parked_at <= criteria.until)
 

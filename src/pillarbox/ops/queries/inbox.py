@@ -183,9 +183,7 @@ def scan_records(
     )
 
     last_id = connection.scalar(remaining.offset(SCAN_SIZE - 1).limit(1))
-    # SQLite compares text, in which a record's "12:00:00.123" is less than the parameter "12:00:00.123000".
-    is_recent = _record.applied_at > since - timedelta.resolution
-    recent = remaining.add_columns(_record.applied_at).where(is_recent)
+    recent = remaining.add_columns(_record.applied_at).where(clock.is_since(_record.applied_at, since))
     if last_id is not None:
         recent = recent.where(_record.event_id <= last_id)
 

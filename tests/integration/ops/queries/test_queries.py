@@ -63,7 +63,7 @@ def test_each_filter_finds_its_events_newest_first(outbox: SqlOutbox, transactio
     assert found_ids(transactions, error="1%") == []
     east = timezone(timedelta(hours=8))
     assert found_ids(
-        transactions, since=datetime(2020, 1, 2, 19, tzinfo=east), until=datetime(2020, 1, 4, tzinfo=UTC)
+        transactions, since=datetime(2020, 1, 2, 20, tzinfo=east), until=datetime(2020, 1, 4, tzinfo=UTC)
     ) == [
         c,
         b,
