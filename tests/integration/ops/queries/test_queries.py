@@ -138,12 +138,15 @@ def test_replay_ignores_events_that_failed_after_its_snapshot(outbox: SqlOutbox,
 
 
 @pytest.mark.matrix("each_case_and_database")
-def test_a_period_includes_the_inbox_records_of_its_first_moment(outbox: SqlOutbox, transactions: Transactions) -> None:
+def test_a_period_includes_the_inbox_records_of_its_first_moment(
+    outbox: SqlOutbox, transactions: Transactions, request: pytest.FixtureRequest
+) -> None:
     install(outbox.engine, ["inbox"])
-    transactions.write(lambda connection: insert_records(connection, "stock", ["first"]))
+    request.addfinalizer(lambda: outbox.run("DELETE FROM pillarbox_inbox_event"))  # The next test shares this inbox.
+    transactions.write(lambda connection: insert_records(connection, "mail", ["first"]))
 
     def scan(since: datetime) -> list[tuple[str, datetime]]:
-        return transactions.read(lambda connection: inbox_sql.scan_records(connection, "stock", since, ""))[0]
+        return transactions.read(lambda connection: inbox_sql.scan_records(connection, "mail", since, ""))[0]
 
     ((_, applied_at),) = scan(datetime(2000, 1, 1, tzinfo=UTC))
     assert scan(applied_at) == [("first", applied_at)]
