@@ -20,7 +20,6 @@ from pillarbox.db.naming import MAX_CACHED_SQL_LENGTH
 from pillarbox.db.raw_sql import execute
 from pillarbox.db.schema import inbox_metadata
 
-_RESTORE_KEY: Final = "pillarbox.restore_schema"  # in Connection.info
 # A table's name, except in quotes, as the qualifier of a column, and in FOR UPDATE OF. The word boundary is checked
 # after the common part, because a search is much faster if its pattern starts with literal text.
 _INBOX_TABLE: Final = re.compile(
@@ -28,31 +27,22 @@ _INBOX_TABLE: Final = re.compile(
     rf"(?:{'|'.join(name.removeprefix('pillarbox_inbox_') for name in inbox_metadata.tables)})(?![\w.])"
 )
 _FIND_POSTGRES_SCHEMA: Final = (
-    "SELECT nspname, current_setting('search_path') FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace"
+    "SELECT nspname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace"
     " WHERE pg_class.oid = to_regclass('pillarbox_inbox_event')"
 )
 
 
 def pin_inbox_schema(connection: Connection, is_handler_running: Callable[[], bool]) -> None:
     """Make a new connection to a server keep using the inbox that it sees now. Handlers' statements are not changed."""
-    quote = connection.dialect.identifier_preparer.quote_identifier
-    restore: tuple[Any, ...]
-    if dialect_of(connection) is POSTGRES:
-        schema, search_path = execute(connection, _FIND_POSTGRES_SCHEMA).first() or (None, None)
-        restore = ("SELECT set_config('search_path', ?, true)", search_path)
-    else:
-        schema = execute(connection, "SELECT DATABASE()").scalar()
-        restore = (f"USE {quote(schema or '')}",)
-
+    schema = _find_schema(connection)
     if schema is None:  # The inbox is not installed, which `InboxConnection.check` reports.
         return
 
-    qualifier = quote(schema)
+    qualifier = connection.dialect.identifier_preparer.quote_identifier(schema)
     if dialect_of(connection) is POSTGRES and "%" in schema:
         # psycopg expects "%%", but `CombinedStatements` bypasses psycopg. A Unicode escape is correct for both.
         qualifier = "U&" + quote_name(connection, schema).replace("\\", "\\\\").replace("%", r"\0025")
 
-    connection.info[_RESTORE_KEY] = restore
     connection.info[QUALIFY_KEY] = partial(_qualify_cached, schema=qualifier)
 
     @event.listens_for(connection, "before_cursor_execute", retval=True)
@@ -66,21 +56,16 @@ def pin_inbox_schema(connection: Connection, is_handler_running: Callable[[], bo
 
 def find_inbox_table(connection: Connection) -> str:
     """Return the name of the inbox table that the connection sees now, with its quoted schema on a server."""
-    dialect = dialect_of(connection)
-    if not dialect.has_server:
-        return INBOX_TABLE
-
-    sql = _FIND_POSTGRES_SCHEMA if dialect is POSTGRES else "SELECT DATABASE()"
-    schema = execute(connection, sql).scalar()
+    schema = _find_schema(connection) if dialect_of(connection).has_server else None
     if schema is None:
         return INBOX_TABLE
     return f"{quote_name(connection, schema)}.{INBOX_TABLE}"
 
 
-def restore_schema(connection: Connection) -> None:
-    """Select the connection's original schema for this transaction. Call this before reading the outbox."""
-    if restore := connection.info.get(_RESTORE_KEY):
-        execute(connection, *restore)
+def _find_schema(connection: Connection) -> str | None:
+    sql = _FIND_POSTGRES_SCHEMA if dialect_of(connection) is POSTGRES else "SELECT DATABASE()"
+    schema: str | None = execute(connection, sql).scalar()
+    return schema
 
 
 def _qualify(sql: str, schema: str) -> str:
