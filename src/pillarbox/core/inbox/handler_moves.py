@@ -23,7 +23,7 @@ from sqlalchemy import (
     update,
 )
 
-from pillarbox.core.inbox import gaps, handler_records, pauses
+from pillarbox.core.inbox import event_types, gaps, handler_records, pauses
 from pillarbox.core.inbox.handler_records import HandlerKey, HandlerRecords
 from pillarbox.core.inbox.parking import advance_holds
 from pillarbox.db.raw_sql import chunked, decode_json, encode_json
@@ -88,8 +88,7 @@ class HandlerMove:
 
     def record_without_events(self, connection: Connection) -> None:
         """Let the new consumer start with the handlers, as if they were new."""
-        renamed = [key._replace(name=self.new_names[key.name]) for key in self.moved]
-        handler_records.update(connection, self.new, dict.fromkeys(renamed))
+        self._record_handlers(connection, self.moved)
 
     def check(self, connection: Connection, *, caught_up: bool) -> None:
         """Raise ConfigError (PB-001) if a handler would repeat or skip events after `apply`."""
@@ -113,7 +112,7 @@ class HandlerMove:
             holder = self.new
 
         handler_records.update(connection, holder, {}, removed=frozenset(self.moved))
-        self.record_without_events(connection)
+        self._record_handlers(connection, _keep_latest(self.moved))
         return records, parked
 
     def copy_pause(self, connection: Connection) -> bool:
@@ -122,6 +121,14 @@ class HandlerMove:
         if pause is not None:
             pauses.begin(connection, self.new, by=pause.by, reason=pause.reason)
         return pause is not None
+
+    def _record_handlers(self, connection: Connection, keys: Collection[HandlerKey]) -> None:
+        renamed = [key._replace(name=self.new_names[key.name]) for key in keys]
+        handler_records.update(connection, self.new, dict.fromkeys(renamed))
+
+        # An older process of the new consumer must now wait for these handlers, instead of ignoring their events.
+        types = {key.event_type for key in _keep_latest(self.moved)}
+        event_types.record_handlers(connection, self.new, types, can_handle=types.__contains__)
 
     def _refuse_different_periods(self) -> None:
         """The new consumer cannot make up for a period with one handler, and skip that period with another."""
@@ -142,8 +149,7 @@ class HandlerMove:
         if not (overlaps or may_overlap):
             return
 
-        unfinished = select(inbox_parked.c.event_id).where(inbox_parked.c.consumer.in_([self.old, self.new]))
-        if not caught_up or connection.execute(unfinished.limit(1)).first():
+        if not caught_up or any(handler_records.has_parked_events(connection, name) for name in (self.old, self.new)):
             raise ConfigError(
                 f"{self.new!r} already handles such events, so it must have finished the same ones as {self.old!r}.",
                 fix="Stop the relays. With the previous release, let both consumers finish all events, including"
@@ -230,8 +236,8 @@ class HandlerMove:
 def _is_parked_for(handlers: Collection[HandlerKey]) -> ColumnElement[bool]:
     conditions = []
     for source in sorted({key.source for key in handlers}):
-        event_types = {key.event_type for key in handlers if key.source == source}
-        conditions.append((inbox_parked.c.source == source) & inbox_parked.c.event_type.in_(event_types))
+        types = {key.event_type for key in handlers if key.source == source}
+        conditions.append((inbox_parked.c.source == source) & inbox_parked.c.event_type.in_(types))
     return or_(false(), *conditions)
 
 
@@ -250,6 +256,10 @@ def plan_move(connection: Connection, old: str, new: str, selection: Selection) 
     existing = records.get(new, {}).keys()
     arrived_names = {key.name for key in existing if selection.includes_events_of(key)}
     known_names = {key.name for key in selectable}
+    is_partial = bool(selection.event_types or selection.sources)
+    if is_partial and arrived_names and not known_names:
+        return None
+
     if unknown_names := selection.new_names.keys() - known_names:
         if unknown_names == selection.new_names.keys() and arrived_names >= set(selection.new_names.values()):
             return None
@@ -262,7 +272,7 @@ def plan_move(connection: Connection, old: str, new: str, selection: Selection) 
     new_names = selection.new_names or {key.name: key.name for key, since in selectable.items() if since is None}
     moved = {key: since for key, since in selectable.items() if key.name in new_names}
     remaining = {key for key, since in owned.items() if since is None} - moved.keys()
-    if (selection.event_types or selection.sources) and not (moved and remaining):
+    if is_partial and not (moved and remaining):
         raise ConfigError(
             f"--type and --source must select some of the handlers of {old!r}, but not all.",
             fix="Check their spelling. To rename the consumer, leave them out.",

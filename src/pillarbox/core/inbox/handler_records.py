@@ -13,6 +13,7 @@ from typing import NamedTuple
 import msgspec
 from sqlalchemy import Connection
 
+from pillarbox.core.inbox import event_types
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.raw_sql import execute
 
@@ -47,17 +48,11 @@ def update(
     removed: frozenset[HandlerKey] = frozenset(),
 ) -> None:
     """Change some of a consumer's handlers. The rows are locked in sorted order, because processes start together."""
-    dialect = dialect_of(connection)
-    insert = f"""
-        INSERT INTO pillarbox_inbox_event_type (consumer, event_type, had_handler)
-        VALUES (?, ?, ?)
-        {dialect.on_conflict_update(connection, "consumer, event_type", ["had_handler"])}
-    """
     row = "consumer = ? AND event_type = ?"
-    select = f"SELECT handlers FROM pillarbox_inbox_event_type WHERE {row} {dialect.for_update()}"
+    select = f"SELECT handlers FROM pillarbox_inbox_event_type WHERE {row} {dialect_of(connection).for_update()}"
 
     for event_type in sorted({key.event_type for key in (*changed, *removed)}):
-        execute(connection, insert, consumer, event_type, True)
+        event_types.ensure_row(connection, consumer, event_type)
         records = _decode(event_type, execute(connection, select, consumer, event_type).scalar_one())
 
         stored: _Stored = {}
@@ -87,10 +82,13 @@ def read_succeeded(connection: Connection, consumer: str) -> set[HandlerKey]:
 
 def has_events(connection: Connection, consumer: str) -> bool:
     """Return whether the consumer has an inbox record or a parked event."""
-    return any(
-        execute(connection, f"SELECT 1 FROM {table} WHERE consumer = ? LIMIT 1", consumer).first()
-        for table in ("pillarbox_inbox_event", "pillarbox_inbox_parked")
-    )
+    sql = "SELECT 1 FROM pillarbox_inbox_event WHERE consumer = ? LIMIT 1"
+    return execute(connection, sql, consumer).first() is not None or has_parked_events(connection, consumer)
+
+
+def has_parked_events(connection: Connection, consumer: str) -> bool:
+    sql = "SELECT 1 FROM pillarbox_inbox_parked WHERE consumer = ? LIMIT 1"
+    return execute(connection, sql, consumer).first() is not None
 
 
 def _decode(event_type: str, stored: str | None) -> HandlerRecords:

@@ -59,15 +59,20 @@ def move_handlers(
         DatabaseUnavailableError: A database did not respond.
     """
     result = Moved()
+    plan = partial(plan_move, old=old, new=new, selection=selection)
 
     def check(connection: Connection, move: HandlerMove) -> None:
         if with_records:
             _require_stopped(connection, move)
             move.check(connection, caught_up=caught_up)
 
-    def apply(connection: Connection, move: HandlerMove) -> tuple[int, int]:
-        check(connection, move)
+    def apply(connection: Connection) -> tuple[int, int]:
         counts = (0, 0)
+        move = plan(connection)
+        if move is None:  # One database can be listed under two names.
+            return counts
+
+        check(connection, move)
         if with_records:
             counts = move.apply(connection)
             result.paused |= move.copy_pause(connection)
@@ -84,7 +89,6 @@ def move_handlers(
             raise DatabaseUnavailableError(problems, fix="Repeat the command when all databases respond.")
 
         installed = filter(_has_inbox, systems.inboxes)
-        plan = partial(plan_move, old=old, new=new, selection=selection)
         moves = [(database, move) for database in installed if (move := database.transactions.read(plan))]
         if not moves:
             raise ConfigError(
@@ -95,8 +99,8 @@ def move_handlers(
         for database, move in moves:
             database.transactions.read(partial(check, move=move))
 
-        for database, move in moves:
-            records, parked = database.transactions.write(partial(apply, move=move))
+        for database, _ in moves:
+            records, parked = database.transactions.write(apply)
             result.inbox_records += records
             result.parked_events += parked
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import create_engine, func, select
+from sqlalchemy import create_engine, func, select, text
 
 from pillarbox import Consumer, Event, FailurePolicy, Pillarbox, Received, RetryPolicy
 from pillarbox.core.consumer.coordination import moved_handlers
@@ -219,6 +219,39 @@ def test_a_handler_does_not_take_along_the_parked_events_of_a_type_that_it_has_d
     assert shop.count(inbox_parked) == 1
 
 
+@pytest.mark.parametrize("options", [[], ["--without-records"]], ids=["with records", "without records"])
+def test_the_new_consumer_can_ignore_a_type_that_its_handler_dropped_before_the_move(
+    shop: Shop, options: list[str]
+) -> None:
+    shop.broken.clear()
+    for number, handler in enumerate(("points:placed,paid", "points")):
+        shop.add(number)
+        shop.deploy(stock=[handler, "mail:placed,paid"])
+        shop.finish(number + 1)
+
+    shop.deploy(stock=["mail:placed,paid"], loyalty=["points"], ignored={"loyalty": ["pai*"]})
+    assert shop.run(*shop.refused("loyalty"), *options).code == 0
+    shop.add(2, event_type="paid")
+    shop.add(2)  # It has the same key, so it would wait behind a parked event.
+    shop.work_until(lambda: 2 in shop.handled["points"] or shop.count(inbox_parked))
+
+    assert (shop.handled["points"].count(2), shop.count(inbox_parked)) == (1, 0)
+
+
+def test_an_older_process_of_the_new_consumer_does_not_ignore_the_moved_type(shop: Shop) -> None:
+    shop.broken.clear()
+    shop.add(0)
+    shop.deploy(stock=["points", "reserve"])
+    shop.finish(1)
+    assert shop.run("move-handlers", "stock", "loyalty", "shop.points", "--reason", "merged").code == 0
+
+    shop.add(1)
+    shop.deploy(loyalty=["mail:paid"], ignored={"loyalty": ["pl*"]})
+    shop.work_until(lambda: shop.count(inbox_parked) == 1)
+    shop.deploy(loyalty=["mail:paid", "points"])
+    shop.finish(2)
+
+
 def test_a_handler_does_not_move_together_with_one_that_has_missed_events(shop: Shop) -> None:
     shop.broken.clear()
     for number, handlers in enumerate((["points", "mail"], ["points"])):
@@ -259,6 +292,47 @@ def test_the_suggested_commands_leave_a_handler_the_type_that_stays(shop: Shop) 
     shop.finish(2)
     shop.work_until(lambda: len(shop.handled["mail"]) >= 2)
     assert sorted(shop.handled["mail"]) == [0, 1]
+
+
+def test_a_move_in_two_commands_is_not_suggested_while_the_second_would_be_refused(shop: Shop) -> None:
+    before, after = {"stock": ["mail", "points:placed,paid"]}, {"stock": ["points"], "split": ["mail", "points:paid"]}
+    shop.fail_two_events(*before["stock"])
+
+    shop.deploy(**after)
+    with pytest.raises(HandlerMovedError, match="finish its retries") as refusal, shop.consumers["split"].start():
+        pass
+    assert "move-handlers" not in refusal.value.fix
+
+    shop.deploy(**before)
+    shop.finish(6)
+    shop.deploy(**after)
+    assert shop.run(*shop.refused("split")).code == 0
+    assert shop.run(*shop.refused("split"), "--caught-up").code == 0
+    shop.add(6)
+    shop.finish(7)
+
+
+@pytest.mark.parametrize("shop", ["postgres_url"], indirect=True)
+@pytest.mark.parametrize(
+    ("selection", "release"),
+    [([], {"inventory": ["points:placed,paid"]}), (["--type", "placed"], {"inventory": ["points"]})],
+    ids=["all", "one type"],
+)
+def test_a_database_that_is_listed_under_two_names_is_moved_once(
+    shop: Shop, selection: list[str], release: Any
+) -> None:
+    shop.fail_two_events("points:placed,paid")
+    second_name = shop.engine.url.update_query_dict({"application_name": "other"}).render_as_string(hide_password=False)
+
+    result = shop.run("move-handlers", "stock", "inventory", *selection, "--reason", "renamed", "--inbox", second_name)
+
+    assert result.code == 0
+    with shop.engine.connect() as connection:
+        assert connection.scalar(
+            text("SELECT sum(next_offset) FROM pillarbox_broker_offset WHERE consumer = 'inventory'")
+        )
+    shop.deploy(**release)
+    shop.finish(6)
 
 
 def test_a_renamed_consumer_stays_paused(shop: Shop) -> None:
