@@ -10,7 +10,7 @@ from sqlalchemy import Connection, Engine, NullPool, create_engine, event, text
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
-from pillarbox import Consumer, Received, after_commit, install
+from pillarbox import Consumer, Event, Outbox, Received, after_commit, install
 from pillarbox.core.consumer.transactions import connection_pool
 from pillarbox.core.consumer.transactions.connection_pool import Borrower, ConnectionPool
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
@@ -118,6 +118,24 @@ def test_each_event_keeps_its_own_transaction(service: Service, messages: list[M
 
     transaction_ids, tenants = zip(*seen, strict=True)
     assert (len(set(transaction_ids)), set(tenants)) == (MANY, {""})
+
+
+def test_the_events_that_handlers_add_commit_with_their_own_transaction(
+    service: Service, database: Engine, messages: list[Message]
+) -> None:
+    install(database)
+    topic = unique("notes")
+
+    def work(session: Session, received: Received[Thing]) -> None:
+        Outbox().add(session, Event({}, type="note.saved", key=received.id), to=topic)
+        if received.payload.n == NEXT:
+            raise LookupError
+
+    run(service, service.consumer(work, workers=1), messages)
+
+    with database.connect() as connection:
+        sql = text("SELECT event_key FROM pillarbox_event JOIN pillarbox_ready USING (id) WHERE event_key = ANY(:ids)")
+        assert sorted(connection.scalars(sql, {"ids": list_ids(messages)})) == list_ids(messages, without=NEXT)
 
 
 def test_a_locked_record_of_the_next_event_does_not_fail_the_current_one(

@@ -242,7 +242,9 @@ def test_no_attempt_fails_when_a_savepoint_has_discarded_the_prepared_statement(
         write_effect(session, event.id)
         if event.payload.n == MANY - 3:
             session.begin_nested().rollback()
-            session.execute(text("DEALLOCATE ALL"))  # psycopg does this if it has prepared any statement.
+            # psycopg runs DEALLOCATE ALL after a rollback, but only if it has prepared a statement itself.
+            for name in session.scalars(text("SELECT name FROM pg_prepared_statements WHERE from_sql")).all():
+                session.execute(text(f"DEALLOCATE {name}"))
 
     consumer = service.consume(service.consumer(work, workers=1), MANY)
 
