@@ -27,7 +27,7 @@ _HISTORY = "--sent 10000000 --pending 100000"
 RUNS = (
     Run("peers", "peers --cases sparse backlog --events 40000", 345),
     Run("peers-steady", "peers --cases steady", 260),
-    Run("web", "web", 850),
+    Run("web", "web --seconds 10 --events 800000", 550),
     Run("handlers-latency", "handlers latency", 65),
     Run("handlers-latency-session", "handlers latency-session", 65),
     Run("handlers-latency-quiet", "handlers latency-quiet --sparse-events 5", 260),
@@ -51,7 +51,7 @@ RUNS = (
     Run("takeover", "takeover --rounds 3", 60),
     Run("tasks", "tasks", 330),
     Run("consume-postgres", "consume --database postgres --events 10000 --rounds 3", 45),
-    Run("scale", "scale", 1050),
+    Run("scale", "scale --seconds 8", 680),
     Run("drain-postgres-kafka", "drain --database postgres --broker kafka --events 60000", 50),
     Run("drain-mysql-kafka", "drain --database mysql --broker kafka --events 40000", 55),
     Run("drain-postgres-rabbitmq", "drain --database postgres --broker rabbitmq --events 20000", 32),
