@@ -107,10 +107,11 @@ def _remove(url: URL, name: str) -> None:
             return
 
         # A transaction that a test left open holds metadata locks, and DROP DATABASE would wait for them.
-        cursor.execute("SELECT id FROM information_schema.processlist WHERE db = %s", (name,))
-        for (connection_id,) in cursor.fetchall():
-            with _ignore_unknown_connection():
-                cursor.execute(f"KILL {connection_id}")
+        cursor.execute("SHOW PROCESSLIST")  # The view fails on MySQL 9.7 while any statement contains an emoji.
+        for connection_id, _user, _host, database, *_ in cursor.fetchall():
+            if database == name:
+                with _ignore_unknown_connection():
+                    cursor.execute(f"KILL {connection_id}")
         cursor.execute(f"DROP DATABASE {name}")
 
 

@@ -35,7 +35,8 @@ def test_status_finds_a_dead_consumer_and_a_misspelled_topic_among_350_other_gro
     monkeypatch.setattr(subscriptions, "CACHE_SECONDS", 0.0)
     for module in (consumer_health, consumers):
         monkeypatch.setattr(module, "GRACE_SECONDS", 0.0)
-    # On a busy machine, the query could reach its deadline, and `status` would report the groups as not checked.
+    # On a busy machine, the query or one of its requests could time out, and the groups would not be checked.
+    broker = f"kafka://{running_kafka.direct}?socket.timeout.ms=300000"
     monkeypatch.setattr(
         "pillarbox.brokers.kafka.subscriptions.query_in_child",
         lambda query, url, timeout: query_in_child(query, url, FOREVER),
@@ -43,7 +44,7 @@ def test_status_finds_a_dead_consumer_and_a_misspelled_topic_among_350_other_gro
 
     admin = running_kafka.admin()
     orders, misspelled, unrelated = (running_kafka.topic(unique(name)) for name in ("orders", "ordres", "clicks"))
-    shop = Shop.create(sqlite_url, f"kafka://{running_kafka.direct}")
+    shop = Shop.create(sqlite_url, broker)
     for topic in (orders, misspelled):
         shop.add_events(3, to=topic)
     assert inline.run("relay", "--until-empty", env=shop.env).code == 0
@@ -54,13 +55,15 @@ def test_status_finds_a_dead_consumer_and_a_misspelled_topic_among_350_other_gro
     commit_offsets(admin, [warehouse], orders, 0)
     commit_offsets(admin, others, unrelated, 0)
     try:
-        findings = inline.run("status", "--json", env=shop.env).json["findings"]
+        status = inline.run("status", "--json", env=shop.env).json
     finally:
         for future in admin.delete_consumer_groups([warehouse, *others]).values():
             future.result(60)
 
-    reported = {(finding["cause"], finding["subject"]) for finding in findings if finding["cause"] != "no-relay"}
-    assert reported == {("consumer-down", warehouse), ("destination-unconsumed", misspelled)}
+    reported = {
+        (finding["cause"], finding["subject"]) for finding in status["findings"] if finding["cause"] != "no-relay"
+    }
+    assert reported == {("consumer-down", warehouse), ("destination-unconsumed", misspelled)}, status["not_checked"]
 
 
 class StalledQuery:

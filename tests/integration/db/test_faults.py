@@ -16,6 +16,7 @@ from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.errors import DatabaseBusyError
 from services.access import DATABASES
 from services.waiting import wait_until
+from tests.support.databases.mysql_sessions import list_other_sessions
 from tests.support.outbox.sql_outbox import SqlOutbox
 from tests.support.store.harness import ManualRelay, hold_on, park
 from tests.support.store.harness import event as message
@@ -89,9 +90,8 @@ class Harness:
 
     def _wait_until_gone(self, thread_id: int) -> None:
         def is_gone() -> bool:
-            sql = f"SELECT 1 FROM information_schema.processlist WHERE id = {thread_id}"
             with self.outbox.engine.begin() as other:
-                return other.exec_driver_sql(sql).first() is None
+                return all(session.Id != thread_id for session in list_other_sessions(other))
 
         wait_until(is_gone, interval=0.005)
 

@@ -50,12 +50,11 @@ from pillarbox.db.connections import network_timeouts
 from pillarbox.frameworks.django import Consumer
 from shop.models import Reservation
 from shop.orders import place_order
-from tests.support.servers.silent_sockets import CLIENT_PORT_SQL, silence_server
+from tests.support.servers.silent_sockets import read_client_port, silence_server
 
 def silence():
     with connection.cursor() as cursor:
-        cursor.execute(CLIENT_PORT_SQL[connection.vendor])
-        silence_server(cursor.fetchone()[0])
+        silence_server(read_client_port(cursor, connection.vendor))
 
 network_timeouts.KEEPALIVE_SECONDS = network_timeouts.KEEPALIVE_PROBES = 1
 settings, calls = connection.settings_dict, []

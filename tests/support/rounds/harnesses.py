@@ -19,6 +19,7 @@ from pillarbox.db.migrations.install import install
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import PARTITIONS, hash_of, key_hash_of, partition_of
+from tests.support.databases.mysql_sessions import list_other_sessions
 from tests.support.memory_store.outbox import NEVER, MemoryOutbox, MemoryTransaction
 from tests.support.memory_store.store import MemoryStore
 
@@ -208,7 +209,6 @@ class SqlHarness:
         self.engine: Engine = create_engine(url, pool_pre_ping=True)
         self.writers: Engine = create_own_engine(url, pool_size=8)
         install(self.engine, ["outbox", "inbox"])
-        self._name = self.engine.url.database
         self._relay_engines: dict[Store, Engine] = {}
         with self.engine.begin() as connection:
             connection.exec_driver_sql("CREATE TABLE aggregate (name VARCHAR(20) PRIMARY KEY, version INT NOT NULL)")
@@ -257,11 +257,7 @@ class SqlHarness:
                     " WHERE datname = current_database() AND pid <> pg_backend_pid()"
                 )
                 return int(connection.exec_driver_sql(sql).scalar_one())
-            own_id = connection.exec_driver_sql("SELECT CONNECTION_ID()").scalar_one()
-            rows = connection.exec_driver_sql(
-                f"SELECT id FROM information_schema.processlist WHERE db = '{self._name}' AND id <> {own_id}"
-            ).all()
-            return sum([_kill_connection(connection, connection_id) for (connection_id,) in rows])
+            return sum([_kill_connection(connection, session.Id) for session in list_other_sessions(connection)])
 
     def revoke(self, relay_id: str) -> None:
         expired = "'1970-01-01 00:00:00'"

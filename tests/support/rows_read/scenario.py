@@ -49,6 +49,7 @@ from pillarbox.ops.status.wiring import collect_backlog
 from pillarbox.support.config import Config
 from services.waiting import wait_until
 from tests.support.cli.processes import Inline
+from tests.support.databases.mysql_sessions import list_other_sessions
 from tests.support.deadlines import FOREVER
 from tests.support.ops.dashboard import SECRET, login
 from tests.support.rows_read.history import HEADERS, SIZE, event_id, parked_event_id, uuid_of
@@ -270,10 +271,10 @@ class Scenario:
             others = "pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
             self._query(f"SELECT pg_terminate_backend(pid) FROM {others}")
         elif self._admin.dialect.name == "mysql":
-            others = "information_schema.processlist WHERE db = DATABASE() AND id <> CONNECTION_ID()"
-            for session_id in self._query(f"SELECT id FROM {others}"):
-                with suppress(exc.OperationalError):  # The session may have just ended.
-                    self._query(f"KILL {session_id}")
+            with self._admin.connect() as connection:
+                for session in list_other_sessions(connection):
+                    with suppress(exc.OperationalError):  # The session may have just ended.
+                        connection.exec_driver_sql(f"KILL {session.Id}")
         self._shop.engine.dispose()
 
         for member_id in self._query("SELECT member_id FROM pillarbox_broker_member WHERE consumer = 'billing'"):

@@ -8,13 +8,23 @@ import os
 import socket
 import struct
 from contextlib import suppress
+from typing import Any
 
-CLIENT_PORT_SQL = {
-    "postgresql": "SELECT inet_client_port()",
-    "mysql": "SELECT SUBSTRING_INDEX(host, ':', -1) FROM information_schema.processlist WHERE id = CONNECTION_ID()",
-}
 _SO_ATTACH_FILTER = 26
 _DROP_EVERYTHING = struct.pack("HBBI", 0x06, 0, 0, 0)  # the BPF instruction "return 0"
+
+
+def read_client_port(cursor: Any, dialect: str) -> int:
+    """Ask the server for the local port of this DB-API cursor's connection."""
+    if dialect == "postgresql":
+        cursor.execute("SELECT inet_client_port()")
+        return int(cursor.fetchone()[0])
+
+    cursor.execute("SELECT CONNECTION_ID()")
+    (own_id,) = cursor.fetchone()
+    cursor.execute("SHOW PROCESSLIST")  # The view fails on MySQL 9.7 while any statement contains an emoji.
+    (host,) = [host for session_id, _user, host, *_ in cursor.fetchall() if session_id == own_id]
+    return int(host.rpartition(":")[2])
 
 
 def find_socket(port: int | str) -> socket.socket:

@@ -107,8 +107,10 @@ class Mysql:
 
     def drop(self, connection: Connection, name: str) -> None:
         """End all sessions in a database and drop it. The locks of an open transaction would block the drop."""
-        other_sessions = "SELECT id FROM information_schema.processlist WHERE db = :name AND id <> CONNECTION_ID()"
-        for (session,) in connection.execute(text(other_sessions), {"name": name}).all():
+        own_id = connection.exec_driver_sql("SELECT CONNECTION_ID()").scalar_one()
+        # MySQL 9.7 fails a query of information_schema.processlist while any statement contains an emoji.
+        sessions = connection.exec_driver_sql("SHOW PROCESSLIST")
+        for session in [row.Id for row in sessions if row.db == name and row.Id != own_id]:
             try:
                 connection.exec_driver_sql(f"KILL {int(session)}")
             except DBAPIError as error:

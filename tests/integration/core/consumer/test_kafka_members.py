@@ -305,6 +305,13 @@ def test_recreated_topic_is_read_from_the_beginning_despite_unacknowledged_messa
         group.send(new_count)
         (new,) = fetch([member], lambda received: len(positions(received[0])) == new_count * PARTITIONS)
         member.acknowledge(new)
+
+        # The records from offset 30 on may have arrived before the member noticed the new topic. They come again.
+        def has_committed_all() -> bool:
+            member.acknowledge(member.poll(0.05, 100))
+            return group.committed() == dict.fromkeys(range(PARTITIONS), new_count)
+
+        wait_until(has_committed_all, 40)
         member.acknowledge(old[:1])
     assert group.committed() == dict.fromkeys(range(PARTITIONS), new_count)
 

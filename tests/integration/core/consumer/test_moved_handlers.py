@@ -312,6 +312,37 @@ def test_a_move_in_two_commands_is_not_suggested_while_the_second_would_be_refus
     shop.finish(7)
 
 
+def test_a_move_in_two_commands_is_not_suggested_while_the_new_consumer_has_unfinished_events(shop: Shop) -> None:
+    shop.broken = {"bill"}
+    shop.add(0)
+    shop.add(5, event_type="billed", to="bills")
+    shop.deploy(stock=["mail", "points:placed,paid"], split=["bill:billed"], topics={"split": ["bills"]})
+    shop.work_until(lambda: shop.handled["points"] and shop.handled["mail"] and shop.count(inbox_parked))
+
+    shop.deploy(stock=["points"], split=["bill:billed", "mail", "points:paid"], topics={"split": ["bills", "orders"]})
+    with pytest.raises(HandlerMovedError, match="let 'split' finish") as refusal, shop.consumers["split"].start():
+        pass
+    assert "move-handlers" not in refusal.value.fix
+
+
+@pytest.mark.parametrize(("options", "mails"), [([], 6), (["--without-records"], 10)], ids=["replaces", "repeats"])
+def test_a_consumer_that_replaces_the_old_one_or_repeats_its_events_need_not_wait_for_them(
+    shop: Shop, options: list[str], mails: int
+) -> None:
+    shop.fail_two_events("mail", "points:placed,paid")
+
+    shop.deploy(split=["mail", "points:paid"])
+    with pytest.raises(HandlerMovedError, match="you need not wait"), shop.consumers["split"].start():
+        pass
+    assert shop.run("move-handlers", "stock", "split", "--reason", "replaced", *options).code == 0
+
+    shop.handled["mail"][:] = sorted(set(shop.handled["mail"]) - {4, 5})  # Their transactions were rolled back.
+    with shop.engine.begin() as connection:
+        connection.execute(inbox_hold.update().values(due_at=inbox_hold.c.since))
+    shop.work_until(lambda: len(shop.handled["mail"]) >= mails)
+    assert sorted(shop.handled["mail"]) == sorted([*range(6), *range(mails - 6)])
+
+
 @pytest.mark.parametrize("shop", ["postgres_url"], indirect=True)
 @pytest.mark.parametrize(
     ("selection", "release"),

@@ -22,7 +22,7 @@ from pillarbox_lab.proxy import FaultProxy
 from tests.support.brokers.memory import InMemory
 from tests.support.consumer.shared_database import shared_database
 from tests.support.servers.own_pgbouncer import own_pgbouncer
-from tests.support.servers.silent_sockets import CLIENT_PORT_SQL, find_socket, silence_client, silence_server
+from tests.support.servers.silent_sockets import find_socket, read_client_port, silence_client, silence_server
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's socket options")
 
@@ -58,8 +58,8 @@ def application_engine(direct: Engine, driver: str, port: int | None = None) -> 
     return (create_async_engine if driver in ASYNC_DRIVERS else create_engine)(url, pool_pre_ping=True)
 
 
-def client_port(connection: Connection) -> Any:
-    return connection.exec_driver_sql(CLIENT_PORT_SQL[connection.dialect.name]).scalar_one()
+def client_port(connection: Connection) -> int:
+    return read_client_port(connection.connection.cursor(), connection.dialect.name)
 
 
 def read_timeouts(connection: Connection) -> tuple[int, str]:

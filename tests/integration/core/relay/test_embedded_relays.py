@@ -15,6 +15,7 @@ from pillarbox.support.process.cpu_budget import CpuBudget
 from pillarbox_lab.proxy import FaultProxy
 from services.waiting import wait_until
 from tests.support.brokers.memory_publisher import MemoryPublisher
+from tests.support.databases.mysql_sessions import list_other_sessions
 from tests.support.relay.failures import key_in_partition
 from tests.support.relay.outbox_forms import OutboxForm
 from tests.support.relay.outbox_forms import form as form
@@ -60,10 +61,10 @@ def start(harness: RelayHarness, broker: MemoryPublisher) -> Iterator[Start]:
 def count_connections(harness: RelayHarness) -> int:
     """Count the connections to the database, except the test's own."""
     harness.database.engine.dispose()
-    sessions = "information_schema.processlist WHERE db = DATABASE()"
     if harness.url.startswith("postgresql"):
-        sessions = "pg_stat_activity WHERE datname = current_database()"
-    return int(harness.scalar(f"SELECT COUNT(*) - 1 FROM {sessions}"))
+        return int(harness.scalar("SELECT COUNT(*) - 1 FROM pg_stat_activity WHERE datname = current_database()"))
+    with harness.database.engine.connect() as connection:
+        return len(list_other_sessions(connection))
 
 
 @pytest.mark.matrix("each_case_and_database")

@@ -127,6 +127,7 @@ def test_crash_tracking_needs_no_write_per_event(harness: RelayHarness, broker: 
     assert len(partition_updates) <= 2 * calls + 60  # the settlements and renewals, and once for each partition
 
 
+@pytest.mark.fault  # While its long statements run, MySQL 9.7 cannot list its sessions for any other test.
 def test_thousand_events_are_parked_with_few_statements_of_limited_size(harness: RelayHarness) -> None:
     reason = "'\\ü€𝄞" * 400  # 2,000 characters, the maximum that is stored
     accepted_key, *others = islice(

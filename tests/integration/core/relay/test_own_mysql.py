@@ -22,6 +22,8 @@ from pillarbox.core.retention.pruner import Pruner
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.support.config.models import RetentionConfig
+from pillarbox_lab.sandboxes import database_sandbox
+from services.access import fresh_database, wait_for_removals
 from services.own_mysql import OwnMySQL, own_mysql
 from services.process import ServiceError
 from services.versions import get_version
@@ -302,3 +304,17 @@ def test_emoji_in_another_statement_makes_a_check_of_sessions_unknown(
     assert "1 unknown" in doctor.out
     assert "3854" in doctor.out
     assert "Cannot convert string" not in doctor.out, "the server's message quotes the other statement"
+
+
+def test_emoji_in_another_statement_does_not_keep_a_temporary_database_from_being_dropped(
+    harness: RelayHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    databases = harness.rows("SHOW DATABASES")
+
+    with statement_with_emoji(harness.database.engine):
+        with fresh_database(harness.url), database_sandbox(harness.url, "W2-S5"):
+            assert len(harness.rows("SHOW DATABASES")) > len(databases) + 1
+        wait_for_removals()
+
+    assert harness.rows("SHOW DATABASES") == databases

@@ -19,6 +19,7 @@ from pillarbox.db.notify import NOTIFY_SQL
 from pillarbox.errors import DatabaseUnavailableError
 from services.waiting import wait_until
 from tests.support.brokers.memory_publisher import MemoryPublisher
+from tests.support.databases.mysql_sessions import list_other_sessions
 from tests.support.deadlines import FOREVER
 from tests.support.ops.doctor import DoctorHarness
 from tests.support.outbox.sql_outbox import SqlOutbox
@@ -257,6 +258,10 @@ def test_a_relay_polls_while_its_watcher_fails_and_is_woken_again_afterwards(
         assert_events_wake(engine, relays, sleeper)
 
 
+def is_waiting(connection: Connection) -> bool:
+    return any(session.State == "User sleep" for session in list_other_sessions(connection))
+
+
 @pytest.mark.parametrize("database_name", ["mysql", *OLD_SERVERS], indirect=True)
 def test_the_waiting_statement_sees_inserts_and_is_not_slow_and_blocks_neither_writers_nor_ddl(
     database_url: str, engine: Engine, broker: MemoryPublisher
@@ -272,13 +277,12 @@ def test_the_waiting_statement_sees_inserts_and_is_not_slow_and_blocks_neither_w
 
         # One statement must see a row that is inserted while it runs. Otherwise waking would take up to MAX_WAIT.
         results: list[bool] = []
-        is_waiting = text("SELECT COUNT(*) FROM information_schema.processlist WHERE db = DATABASE() AND state = :s")
         with pytest.MonkeyPatch.context() as patch, engine.connect() as writer:
             patch.setattr("pillarbox.core.relay.sql.wakeup.MAX_WAIT", 9.0)
             patch.setattr("pillarbox.core.relay.sql.wakeup._MAX_CHECKS", 90)
             thread = threading.Thread(target=lambda: results.append(detector.wait(20.0)))
             thread.start()
-            wait_until(lambda: writer.scalar(is_waiting, {"s": "User sleep"}))
+            wait_until(lambda: is_waiting(writer))
             add_with_plain_sql(writer)
             thread.join()
         assert results == [True]
@@ -286,7 +290,7 @@ def test_the_waiting_statement_sees_inserts_and_is_not_slow_and_blocks_neither_w
         connection.invalidate()
 
     with started(database_url, broker), engine.connect() as connection:
-        wait_until(lambda: connection.scalar(is_waiting, {"s": "User sleep"}))
+        wait_until(lambda: is_waiting(connection))
         connection.execute(text("ALTER TABLE pillarbox_event COMMENT = 'changed'"))  # Fails after a lock timeout.
 
 

@@ -28,6 +28,7 @@ from pillarbox.db.migrations.table_locks import SELECT_WAIT_MS
 from pillarbox.errors import MigrationLockedError
 from services.waiting import wait_until
 from tests.support.databases.migrations import columns, on_databases
+from tests.support.databases.mysql_sessions import list_other_sessions
 from tests.support.databases.revisions import CURRENT, NEXT, add_next_revision, add_revisions, run_script
 from tests.support.deadlines import FOREVER
 
@@ -89,10 +90,12 @@ def read_waits(engine: Engine) -> tuple[str | None, bool]:
             "SELECT mode || ' ' || relname FROM pg_locks JOIN pg_class c ON c.oid = relation WHERE NOT granted"
             " AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"
         )
+        with engine.connect() as connection:
+            waiting = connection.scalars(text(sql)).all()
     else:
-        sql = "SELECT info FROM information_schema.processlist WHERE db = DATABASE() AND state LIKE '%metadata lock'"
-    with engine.connect() as connection:
-        waits = [re.match(r"(?:AccessExclusiveLock|ALTER TABLE) (\w+)", wait) for wait in connection.scalars(text(sql))]
+        with engine.connect() as connection:
+            waiting = [row.Info for row in list_other_sessions(connection) if "metadata lock" in (row.State or "")]
+    waits = [re.match(r"(?:AccessExclusiveLock|ALTER TABLE) (\w+)", wait) for wait in waiting]
     return next((match[1] for match in waits if match), None), None in waits
 
 
