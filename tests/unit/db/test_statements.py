@@ -25,3 +25,16 @@ def test_quoted_text_does_not_hide_a_write_that_follows_it(quoted: str) -> None:
 
 def test_a_comment_does_not_hide_a_write_that_has_a_backslash() -> None:
     assert not looks_like_read(r"SET LOCAL lock_timeout = 1; /* tidy */ UPDATE orders SET note = 'it\'s'")
+
+
+def test_an_anonymous_block_after_a_read_is_a_write() -> None:
+    assert not looks_like_read("SET LOCAL lock_timeout = 1; DO $$ BEGIN UPDATE stock SET n = 0; END $$")
+
+
+@pytest.mark.parametrize("text", [r"note LIKE '%; call%' ESCAPE '\'", "/* a; update */ note = 'it\\'s'"])
+def test_a_backslash_before_a_quote_does_not_make_a_write(text: str) -> None:
+    assert looks_like_read(f"SELECT id FROM orders WHERE {text}")
+
+
+def test_two_kinds_of_postgresql_strings_do_not_hide_a_write() -> None:
+    assert not looks_like_read(r"SELECT E'it\'s', '\'; DELETE FROM orders")
