@@ -256,10 +256,6 @@ def plan_move(connection: Connection, old: str, new: str, selection: Selection) 
     existing = records.get(new, {}).keys()
     arrived_names = {key.name for key in existing if selection.includes_events_of(key)}
     known_names = {key.name for key in selectable}
-    is_partial = bool(selection.event_types or selection.sources)
-    if is_partial and arrived_names and not known_names:
-        return None
-
     if unknown_names := selection.new_names.keys() - known_names:
         if unknown_names == selection.new_names.keys() and arrived_names >= set(selection.new_names.values()):
             return None
@@ -272,6 +268,10 @@ def plan_move(connection: Connection, old: str, new: str, selection: Selection) 
     new_names = selection.new_names or {key.name: key.name for key, since in selectable.items() if since is None}
     moved = {key: since for key, since in selectable.items() if key.name in new_names}
     remaining = {key for key, since in owned.items() if since is None} - moved.keys()
+    is_partial = bool(selection.event_types or selection.sources)
+    if is_partial and arrived_names and not moved:
+        return None
+
     if is_partial and not (moved and remaining):
         raise ConfigError(
             f"--type and --source must select some of the handlers of {old!r}, but not all.",

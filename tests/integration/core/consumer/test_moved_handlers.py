@@ -366,6 +366,25 @@ def test_a_database_that_is_listed_under_two_names_is_moved_once(
     shop.finish(6)
 
 
+@pytest.mark.parametrize("shop", ["postgres_url"], indirect=True)
+def test_a_removed_handler_does_not_fail_a_move_in_a_database_with_two_names(shop: Shop) -> None:
+    shop.broken.clear()
+    for number, handlers in enumerate((["points:placed,paid", "mail"], ["points:placed,paid"])):
+        shop.add(number)
+        shop.deploy(stock=handlers)
+        shop.finish(number + 1)
+    second_name = shop.engine.url.update_query_dict({"application_name": "other"}).render_as_string(hide_password=False)
+
+    result = shop.run(
+        "move-handlers", "stock", "inventory", "--type", "placed", "--reason", "split", "--inbox", second_name
+    )
+
+    assert result.code == 0
+    shop.deploy(inventory=["points"])
+    shop.add(2)
+    shop.finish(3)
+
+
 def test_a_renamed_consumer_stays_paused(shop: Shop) -> None:
     shop.fail_two_events("points")
     assert shop.run("pause", "stock", "--reason", "bad release").code == 0
