@@ -94,6 +94,7 @@ def test_until_empty_sends_what_it_can_and_exits_with_4_after_the_outage_timeout
 
 
 @pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.matrix("once")
 def test_until_empty_that_starts_in_a_short_outage_sends_everything(project: Project, cli: Cli, command: str) -> None:
     project.proxy.stop_listening()
     project.add(20)
@@ -112,6 +113,7 @@ def test_until_empty_that_starts_in_a_short_outage_sends_everything(project: Pro
 
 @pytest.mark.parametrize("command", ["relay", "run"])
 @pytest.mark.parametrize("form", [OutboxForm("tasks")], ids=["tasks"])
+@pytest.mark.matrix("once")
 def test_until_empty_exits_with_4_if_the_relay_lacks_the_application_of_a_task(
     project: Project, cli: Cli, command: str
 ) -> None:

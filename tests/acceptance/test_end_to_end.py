@@ -53,6 +53,7 @@ def assert_delivered_end_to_end(cli: Cli, database: str, broker: str, topic: str
     assert cli.run("status", "--json", env=env).json["relay"]["counts"]["SENT"] == EVENTS
 
 
+@pytest.mark.long
 def test_mysql_to_kafka(cli: Cli, mysql_url: str, kafka_url: str, make_topic: MakeTopic) -> None:
     topic = make_topic()
     assert_delivered_end_to_end(cli, mysql_url, kafka_url, topic, topic)

@@ -79,6 +79,7 @@ def engine(postgres_url: str) -> Iterator[Engine]:
 
 
 @pytest.mark.timeout(360)
+@pytest.mark.matrix("once")
 def test_each_consumer_applies_each_event_once_and_in_order(
     cli: Cli, inline: Inline, engine: Engine, postgres_url: str, broker: dict[str, str]
 ) -> None:

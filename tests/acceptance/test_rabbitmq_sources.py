@@ -34,6 +34,7 @@ def service(cli: Cli, postgres_url: str, rabbitmq4_url: str) -> Service:
     return make_service(cli, postgres_url, with_api(rabbitmq4_url))
 
 
+@pytest.mark.matrix("once")
 def test_two_consumers_of_one_source_both_get_the_backlog_and_every_type(on_each_version: Service) -> None:
     service = on_each_version
     service.deploy(BOTH)
@@ -79,6 +80,7 @@ def documented_users(on_each_version: Service) -> Iterator[dict[str, str]]:
         yield urls
 
 
+@pytest.mark.matrix("once")
 def test_the_documented_permissions_are_enough(on_each_version: Service, documented_users: dict[str, str]) -> None:
     service = on_each_version
     service.deploy([("stock", "orders", documented_users["stock"])], broker=documented_users["relay"])

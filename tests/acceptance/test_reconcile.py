@@ -31,6 +31,7 @@ print(used.ru_maxrss // 1024, used.ru_utime + used.ru_stime)
 
 
 @pytest.mark.parametrize("pipeline", PAIRS, indirect=True)
+@pytest.mark.matrix("once")
 def test_each_injected_inconsistency_is_found_and_repaired_once(pipeline: Pipeline) -> None:
     injected = pipeline.inject_inconsistencies(40)
     result = pipeline.run(*RECONCILE_ALL)

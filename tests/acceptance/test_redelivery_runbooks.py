@@ -106,6 +106,7 @@ def by_key(event_ids: list[str]) -> list[str]:
 
 
 @pytest.mark.parametrize("deployment", BROKERS, indirect=True)
+@pytest.mark.matrix("once")
 def test_after_a_restore_the_acknowledged_events_are_applied_in_order(deployment: Deployment) -> None:
     added = deployment.add(1)
     deployment.publish()

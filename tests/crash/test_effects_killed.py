@@ -151,6 +151,7 @@ def test_effect_in_doubt_waits_for_an_operator_and_resumes_after_the_decision(
 
 @pytest.mark.services
 @pytest.mark.parametrize("point", CHARGED)
+@pytest.mark.long
 def test_the_same_key_charges_twice_where_the_provider_ignores_it(
     billing_on: Callable[[str], Billing], processes: Processes, point: str
 ) -> None:

@@ -62,6 +62,7 @@ def list_shipments(url: str) -> list[int]:
     return run_sql(url, "SELECT order_id FROM shipment ORDER BY 1")
 
 
+@pytest.mark.matrix("once")
 def test_an_event_whose_message_the_replica_lacks_is_published_again(failover: Failover) -> None:
     shop = Shop(failover.url)
     with shop.pillarbox.running():
@@ -82,6 +83,7 @@ def test_an_event_whose_message_the_replica_lacks_is_published_again(failover: F
     assert list_shipments(failover.replica) == [1]
 
 
+@pytest.mark.matrix("once")
 def test_a_parked_event_whose_handlers_commit_the_replica_lacks_runs_again(failover: Failover) -> None:
     shop = Shop(failover.url, failing_attempts=1)
     count_acknowledged = "SELECT SUM(next_offset) FROM pillarbox_broker_offset"

@@ -128,7 +128,7 @@ def test_all_processes_get_work_and_each_event_is_applied_once_in_order(deployme
 
 
 @on_both_databases
-@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+@pytest.mark.matrix("once")
 def test_process_that_freezes_with_locked_holds_delays_only_its_own_keys(deployment: Deployment) -> None:
     deployment.start(prefetch=10 * BACKLOG)  # The events of the locked keys stay in its buffer.
     frozen = deployment.start(freezes="at once")

@@ -77,7 +77,7 @@ def reprocess(workload: Workload) -> None:
     page.run("reprocess", "--yes", *workload.inbox_option)
 
 
-@runs_on("rabbitmq", "database", in_ci="rabbitmq")
+@runs_on("rabbitmq", "database")
 def test_reprocessing_repeats_the_requests_but_not_the_charges(workload: Workload, chain: Chain) -> None:
     chain.place_orders()
     chain.place_orders()

@@ -57,7 +57,7 @@ class OldSystem:
                     service.apply(message.key().decode(), json.loads(message.value())["number"], session)
 
 
-@runs_on("kafka", in_ci="kafka")
+@runs_on("kafka")
 def test_a_migration_from_a_hand_written_outbox_repeats_no_event(workload: Workload, tmp_path: Path) -> None:
     """The old job sends no envelope, and the new consumers have other names than the old ones."""
     write_guide(tmp_path, {'"orders"': repr(workload.topic), "Event(envelope,": "Event(payload,"})

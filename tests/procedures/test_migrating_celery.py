@@ -48,6 +48,7 @@ def follow_migration_guide(project: CeleryProject) -> None:
         assert "celery:mysite/celery" in status
 
 
+@pytest.mark.long
 def test_the_migration_guide_bills_each_order_once_on_redis(postgres_url: str, redis: OwnRedis, tmp_path: Path) -> None:
     follow_migration_guide(CeleryProject(tmp_path, postgres_url, redis.url))
 

@@ -36,7 +36,7 @@ def finish_all_events(workload: Workload, page: Page) -> None:
         workload.wait_for_status(is_finished)
 
 
-@runs_on("database", "kafka", in_ci="database")
+@runs_on("database", "kafka")
 def test_a_moved_outbox_keeps_all_unfinished_events(workload: Workload) -> None:
     workload.start()
     new = workload.create_database()
@@ -95,7 +95,7 @@ def retire_old_name(workload: Workload, page: Page, service: Service) -> list[st
         return re.findall(r"delete_queue -p \S+ (\S+)", page.run("retire").out)
 
 
-@runs_on("database", "kafka", "mysql+database", in_ci="database")
+@runs_on("database", "kafka", "mysql+database")
 def test_renamed_consumers_run_their_unfinished_events_and_repeat_nothing(workload: Workload) -> None:
     workload.start()
     old_names = [service.name for service in workload.services]

@@ -23,7 +23,7 @@ def expire_messages(workload: Workload) -> None:
         delete_stored_messages(workload.broker, workload.topic)
 
 
-@runs_on("database", "kafka", in_ci="database")
+@runs_on("database", "kafka")
 def test_a_late_handler_gets_the_events_that_were_dropped(workload: Workload) -> None:
     stock = workload.stock
     stock.handles, stock.ignores = (COMMON,), (RARE,)

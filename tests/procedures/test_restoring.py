@@ -20,7 +20,7 @@ def recover_inbox(workload: Workload, service: Service, *, has_waiting_messages:
     page.run("requeue", code=1 if has_waiting_messages else 0)  # A rewind leaves nothing to requeue.
 
 
-@runs_on("database", "kafka", in_ci="database")
+@runs_on("database", "kafka")
 def test_a_restored_inbox_gets_all_types_again_in_order(workload: Workload) -> None:
     """The backup has no rare event, and is older than the handlers for that type."""
     workload.inbox = workload.create_database().create_tables()

@@ -159,6 +159,7 @@ class Proxy:
 
 
 @on_each_broker
+@pytest.mark.matrix("once")
 def test_a_backlog_needs_far_fewer_round_trips_than_it_has_tasks(harness: OutboxHarness, broker_url: str) -> None:
     with closing(Proxy(broker_url)) as proxy, create_app(proxy.url) as app:
         with harness.app.begin() as connection:

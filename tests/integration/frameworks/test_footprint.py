@@ -63,7 +63,7 @@ def test_the_modules_that_must_stay_unloaded_exist() -> None:
 
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="reads the process's memory from /proc")
 @pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
-@pytest.mark.matrix("each_case_and_database")
+@pytest.mark.matrix("once")
 def test_django_loads_each_part_when_it_is_first_used(database_url: str) -> None:
     install(database_url)
     steps = ["start", "request", "add", "import_task_backend", "define_task", "delay", "check"]

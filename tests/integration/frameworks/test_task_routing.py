@@ -613,6 +613,7 @@ def test_events_continue_while_the_broker_of_tasks_is_frozen(
 
 
 @pytest.mark.parametrize("library", ["celery", "dramatiq"])
+@pytest.mark.matrix("once")
 def test_a_full_queue_delays_only_its_own_tasks(
     harness: OutboxHarness, rabbitmq_url: str, create_app: CreateApp, library: str
 ) -> None:

@@ -12,7 +12,11 @@ from tests.support.servers.kafka_broker import KafkaBroker, kafka_broker
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Run the broker's tests first and together, so that only one of the parallel workers has to start a broker."""
-    items.sort(key=lambda item: "running_kafka" not in getattr(item, "fixturenames", ()))
+    items.sort(key=lambda item: not uses_own_kafka(item))
+
+
+def uses_own_kafka(item: pytest.Item) -> bool:
+    return "running_kafka" in getattr(item, "fixturenames", ()) or item.get_closest_marker("own_kafka") is not None
 
 
 @pytest.fixture(scope="session")

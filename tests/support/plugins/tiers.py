@@ -44,7 +44,10 @@ MODEL_CHECKS = ["design/"]
 TOOLS = [*LAB_INTERNALS, "integration/lab/", "test_bench.py", "test_services.py"]
 GUIDES = [
     "docs/test_adapter_guide.py",
+    "docs/test_celery_sqlalchemy_guide.py",
     "docs/test_consumer_guides.py",
+    "docs/test_copy_rows_guide.py",
+    "docs/test_payment_guide.py",
     "docs/test_payment_services.py",
     "docs/test_redis_guide.py",
     "docs/test_setup_guides.py",
@@ -71,6 +74,8 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     if markers == "not integration and not long":
         is_parent = any(collection_path in path.parents for path in QUICK_PATHS)
         return None if is_parent or is_within(collection_path, QUICK_PATHS) else True
+    if markers.endswith("and not long") and is_within(collection_path, LONG_PATHS):
+        return True
     if markers.startswith("fault and ") and collection_path.match("test_*.py"):
         return None if "mark.fault" in collection_path.read_text(encoding="utf-8") else True
     return None

@@ -137,7 +137,11 @@ CASES: dict[str, OpenAccess] = {
 
 
 def on(*quick: str, among: Any = CASES) -> pytest.MarkDecorator:
-    cases = [pytest.param(name, marks=() if name in quick else pytest.mark.long) for name in among]
+    cases = []
+    for name in among:
+        marks = [] if name in quick else [pytest.mark.long]
+        marks += [pytest.mark.own_kafka] if name.startswith("kafka") else []
+        cases.append(pytest.param(name, marks=marks))
     return pytest.mark.parametrize("access", cases, indirect=True)
 
 

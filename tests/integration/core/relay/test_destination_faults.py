@@ -114,8 +114,8 @@ def nats_without_the_stream(request: pytest.FixtureRequest) -> Iterator[FaultyDe
 @pytest.mark.parametrize(
     "broken",
     [
-        kafka_without_permissions,
-        pytest.param(kafka_that_rejects_the_timestamp, marks=pytest.mark.long),
+        pytest.param(kafka_without_permissions, marks=pytest.mark.own_kafka),
+        pytest.param(kafka_that_rejects_the_timestamp, marks=[pytest.mark.own_kafka, pytest.mark.long]),
         rabbitmq_without_the_queue,
         nats_without_the_stream,
     ],

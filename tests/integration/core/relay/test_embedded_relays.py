@@ -82,6 +82,7 @@ def test_each_standby_is_ready_and_keeps_one_connection(harness: RelayHarness, s
 
 
 @pytest.mark.parametrize("database_name", ["postgres", "mysql", "sqlite"], indirect=True)
+@pytest.mark.matrix("once")
 def test_embedded_relays_give_way_while_a_standalone_relay_runs(
     harness: RelayHarness, broker: MemoryPublisher, start: Start, form: OutboxForm
 ) -> None:
@@ -101,6 +102,7 @@ def test_embedded_relays_give_way_while_a_standalone_relay_runs(
     assert len(broker.arrived) == harness.sent(), "a handover caused duplicates"
 
 
+@pytest.mark.matrix("once")
 def test_a_standby_replaces_a_relay_that_alone_cannot_reach_the_broker(
     harness: RelayHarness, start: Start, form: OutboxForm
 ) -> None:
@@ -134,6 +136,7 @@ def test_relays_do_not_take_turns_while_none_reaches_the_broker_of_a_task(harnes
 
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
 @pytest.mark.parametrize("cut_off_hosts", ["aaa", pytest.param("aabb", marks=pytest.mark.long)])
+@pytest.mark.matrix("once")
 def test_a_host_that_reaches_the_broker_takes_over_from_hosts_that_do_not(
     harness: RelayHarness, start: Start, cut_off_hosts: str, form: OutboxForm
 ) -> None:

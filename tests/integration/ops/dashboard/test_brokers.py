@@ -17,6 +17,7 @@ pytestmark = [pytest.mark.services, pytest.mark.matrix("each_combination")]
     [pytest.param("mysql", "kafka", marks=pytest.mark.kafka), ("postgres", "rabbitmq")],
     indirect=["dashboard"],
 )
+@pytest.mark.long
 def test_an_operator_finds_and_repairs_failures(
     request: pytest.FixtureRequest, dashboard: DashboardHarness, broker: str
 ) -> None:
