@@ -28,11 +28,8 @@ MAIN_DATABASES = ("mysql", "postgres")
 DATABASE_PARAMETER = re.compile(
     r"\b(sqlite|postgres|mysql\d*|mariadb\d*)\b(?:\+\w+|-\w*(?:sqlite|pg2?|mysql|mysqldb|asyncmy)\b)?"
 )
-DIALECT_PATHS = [
-    TESTS / "integration" / path
-    for path in ("core/inbox", "core/outbox", "core/relay", "core/retention", "db", "effects", "ops")
-]
-"""The tests of code whose SQL differs between databases."""
+DIALECT_PATHS = [TESTS / "integration" / path for path in ("core/inbox", "core/outbox", "core/relay/sql", "db")]
+"""The tests of the SQL that stores events and inbox records, which differs between databases."""
 TOOL_PATHS = [
     TESTS / path
     for path in (
@@ -154,5 +151,4 @@ def _find_strategy(item: pytest.Item) -> str:
         return ""
     if item.function.__module__.startswith("pillarbox_lab.conformance"):
         return ""
-    has_dialects = is_within(item.path, DIALECT_PATHS) and not is_within(item.path, TOOL_PATHS)
-    return "each_case_on_mysql_and_postgres" if has_dialects else "each_case"
+    return "each_case_on_mysql_and_postgres" if is_within(item.path, DIALECT_PATHS) else "each_case"
