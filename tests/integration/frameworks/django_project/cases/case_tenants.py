@@ -68,7 +68,7 @@ def count_events():
 
 def check():
     # PB-031 recommends an SQLite option that Django 4.2 does not have.
-    return [message for message in run_checks(tags=["pillarbox"]) if message.id != "pillarbox.PB-031"]
+    return [message for message in run_checks(tags=["pillarbox"], databases=[]) if message.id != "pillarbox.PB-031"]
 
 
 class Calls(TestCase):
