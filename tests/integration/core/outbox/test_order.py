@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -19,6 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox import AsyncOutbox, Event, Outbox, install
+from pillarbox.db.dialects import MYSQL
 from pillarbox.errors import EventOvertakenError, ImplicitCommitError
 from services.access import unique
 from tests.support.outbox.shop import ASYNC, Order, on_drivers
@@ -78,8 +79,20 @@ class Item:
 
 
 @pytest.fixture
-def item(engine: Engine) -> Item:
-    return Item(engine)
+def item(engine: Engine) -> Iterator[Item]:
+    """Let the application change a row that is newer than its snapshot, which MariaDB refuses from 11.6.
+
+    Pillarbox's own statements still run with the server's check.
+    """
+
+    def skip_snapshot_check(_connection: Any, _cursor: Any, sql: str, parameters: Any, *_: Any) -> tuple[str, Any]:
+        return (MYSQL.no_snapshot_check + sql if sql.startswith("UPDATE orders") else sql), parameters
+
+    with ExitStack() as stack:
+        if getattr(engine.dialect, "is_mariadb", False):
+            event.listen(Engine, "before_cursor_execute", skip_snapshot_check, retval=True)
+            stack.callback(event.remove, Engine, "before_cursor_execute", skip_snapshot_check)
+        yield Item(engine)
 
 
 def execute(engine: Engine, *statements: str) -> None:
@@ -159,6 +172,19 @@ def test_an_overtaken_event_moves_behind_the_earlier_change(item: Item, write: C
     assert item.queued() == ["other", "mine"]
 
 
+@on_drivers("mariadb-pymysql")
+def test_no_overtaken_event_remains_if_mariadb_refuses_the_change_of_its_row(engine: Engine) -> None:
+    item = Item(engine)
+    with engine.connect() as connection:
+        connection.execute(text("SET innodb_snapshot_isolation = ON"))
+        connection.commit()
+        with pytest.raises(DBAPIError, match="1020"), Session(connection) as session, session.begin():
+            change_then_add(session, item)
+        connection.invalidate()
+
+    assert item.queued() == ["other"]
+
+
 @on_drivers(*(name for name in ASYNC if "sqlite" not in name and "102" not in name), fixture="async_engine")
 def test_an_overtaken_event_of_an_async_session_moves(async_engine: AsyncEngine, reader: Engine) -> None:
     item = Item(reader)
@@ -220,7 +246,9 @@ def test_a_function_in_a_query_counts_as_a_write(item: Item) -> None:
 
 @on_drivers("postgres-psycopg", "mariadb-pymysql")
 def test_an_update_behind_a_reading_keyword_counts_as_a_write(item: Item) -> None:
-    prefix = "EXPLAIN ANALYZE" if item.engine.name == "postgresql" else "SET STATEMENT max_statement_time = 60 FOR"
+    prefix = (
+        "EXPLAIN ANALYZE" if item.engine.name == "postgresql" else "SET STATEMENT innodb_snapshot_isolation = 0 FOR"
+    )
     with item.engine.begin() as connection:
         item.add(connection, "mine")
         item.overtake()
