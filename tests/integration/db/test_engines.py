@@ -100,12 +100,11 @@ def test_an_unreachable_database_is_reported_as_unavailable(outbox: SqlOutbox) -
 def test_wrong_credentials_are_reported_as_access_denied_without_the_password(outbox: SqlOutbox) -> None:
     if outbox.dialect == "sqlite":
         return  # SQLite has no users
-    wrong_url = (
-        make_url(outbox.url).set(username="nobody_here", password="wr0ng-one").render_as_string(hide_password=False)
-    )
-    error = connection_error(wrong_url)
-    assert type(error) is AccessDeniedError
-    assert "wr0ng-one" not in str(error)
+    for number in range(20):  # MySQL picks an authentication plugin at random for each unknown user.
+        wrong_url = make_url(outbox.url).set(username=f"nobody_{number}", password="wr0ng-one")
+        error = connection_error(wrong_url.render_as_string(hide_password=False))
+        assert type(error) is AccessDeniedError
+        assert "wr0ng-one" not in str(error)
 
 
 @pytest.mark.matrix("each_case_and_database")

@@ -64,6 +64,7 @@ def sqlite(code: int, text: str = "library message") -> Exception:
         (mysql(1290), ErrorKind.READ_ONLY),
         (postgres("25006"), ErrorKind.READ_ONLY),
         (mysql(1045), ErrorKind.ACCESS_DENIED),
+        (mysql(1524), ErrorKind.ACCESS_DENIED),  # the authentication plugin is not loaded
         (postgres("28P01"), ErrorKind.ACCESS_DENIED),
         (postgres("42501"), ErrorKind.ACCESS_DENIED),
         (mysql(1049), ErrorKind.NO_DATABASE),
@@ -117,6 +118,11 @@ def test_a_translated_error_has_a_fix_and_no_password(error: Exception, kind: ty
     assert translated.fix
     assert "s3cret" not in str(translated)
     assert "db.example" in str(translated)
+
+
+def test_the_fix_for_a_missing_mysqldb_module_names_its_package() -> None:
+    error = ModuleNotFoundError("No module named 'MySQLdb'", name="MySQLdb")
+    assert translate_error(error, "mysql+mysqldb://app@db.example/shop").fix == "pip install mysqlclient"
 
 
 def test_a_pillarbox_error_is_returned_unchanged() -> None:
