@@ -6,6 +6,8 @@ from sqlalchemy import Connection
 from pillarbox.core.relay.sql.parked import SCAN_PAGE_SIZE, LostHoldScanner, release_unheld_rows
 from tests.support.outbox.sql_outbox import SqlOutbox
 
+pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
+
 LONG_KEY, UNHELD_KEY, LAST_KEY = 5, SCAN_PAGE_SIZE + 30, 2 * SCAN_PAGE_SIZE + 50
 
 
