@@ -47,6 +47,7 @@ _POOLER_ADVICE: Final = (
 _INSTALL_COMMANDS: Final = {
     "pymysql": "pip install 'pillarbox[mysql]'",
     "psycopg": "pip install 'pillarbox[postgres]'",
+    "psycopg2": "pip install psycopg2-binary",
     "mysqldb": "pip install mysqlclient",
     "cryptography": "pip install 'PyMySQL[rsa]'",
 }

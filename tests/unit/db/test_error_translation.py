@@ -120,9 +120,10 @@ def test_a_translated_error_has_a_fix_and_no_password(error: Exception, kind: ty
     assert "db.example" in str(translated)
 
 
-def test_the_fix_for_a_missing_mysqldb_module_names_its_package() -> None:
-    error = ModuleNotFoundError("No module named 'MySQLdb'", name="MySQLdb")
-    assert translate_error(error, "mysql+mysqldb://app@db.example/shop").fix == "pip install mysqlclient"
+@pytest.mark.parametrize(("module", "package"), [("MySQLdb", "mysqlclient"), ("psycopg2", "psycopg2-binary")])
+def test_the_fix_for_a_missing_driver_names_its_package(module: str, package: str) -> None:
+    error = ModuleNotFoundError(f"No module named {module!r}", name=module)
+    assert translate_error(error, URL).fix == f"pip install {package}"
 
 
 def test_a_pillarbox_error_is_returned_unchanged() -> None:

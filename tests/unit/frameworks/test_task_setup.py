@@ -13,7 +13,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session, sessionmaker
 
 from pillarbox import Outbox, Pillarbox, sqlite_engine
-from pillarbox.brokers.tasks.discovery import load_applications
+from pillarbox.brokers.tasks.discovery import list_imported_objects, load_applications
 from pillarbox.errors import ConfigError, InvalidConsumerError, SessionTypeError, TransactionTooLargeError
 from pillarbox.frameworks import celery as with_celery
 from pillarbox.frameworks import dramatiq as with_dramatiq
@@ -198,3 +198,22 @@ def test_a_dramatiq_broker_that_is_only_named_is_refused(engine, monkeypatch):
         with_dramatiq.configure(actor.broker)
         with_dramatiq.send(session, actor)
     assert count(engine, "pillarbox_shop_event") == 1
+
+
+def test_an_application_is_found_while_its_module_gets_new_globals(monkeypatch):
+    module = ModuleType("setup_growing")
+    module.broker = StubBroker()
+    monkeypatch.setitem(sys.modules, "setup_growing", module)
+
+    def add_global(*_):  # Runs between any two lines, as another thread can.
+        setattr(module, f"name{len(vars(module))}", None)
+        return add_global if len(vars(module)) < 100 else None
+
+    tracer = sys.gettrace()
+    sys.settrace(add_global)
+    try:
+        found = list_imported_objects("setup_growing")
+    finally:
+        sys.settrace(tracer)
+
+    assert module.broker in found

@@ -50,7 +50,8 @@ def list_imported_objects(item: object) -> list[object]:
         return [target]
 
     modules = [target, sys.modules.get(f"{target.__name__}.celery")]
-    return [value for module in modules if module for value in vars(module).values()]
+    # Another thread can add a global at any time, so iterate over a copy.
+    return [value for module in modules if module for value in vars(module).copy().values()]
 
 
 def _load_item(item: object) -> list[TaskApplication]:
