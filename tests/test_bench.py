@@ -303,6 +303,7 @@ class TestRounds:
         with engine.connect() as connection:
             fill(connection, 20, "orders", 300, keys=1, ordered=False)
             Outbox(bind=engine).add(connection, event, to="orders")
+            connection.commit()
             keys = connection.scalars(select(outbox_event.c.event_key)).all()
             hashes = connection.scalars(select(outbox_ready.c.key_hash)).all()
 

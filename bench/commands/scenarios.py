@@ -6,9 +6,7 @@ Each scenario runs ``pillarbox run`` with the database broker on PostgreSQL, and
 from __future__ import annotations
 
 import argparse
-import ctypes
 import json
-import multiprocessing
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -44,7 +42,6 @@ class Application:
 
     writer: Child
     log: Path
-    round_trips: ctypes.c_int64
 
     def send(self, label: str, keys: Iterable[object], **behavior: float) -> None:
         """Commit one event for each key. ``behavior`` has the handler's seconds, retry_seconds and fails_until."""
@@ -106,15 +103,6 @@ def _measure_healthy_events(app: Application, seconds: float) -> Figures:
     return {"median_wait_seconds": median(waits), "longest_wait_seconds": max(waits)}
 
 
-def measure_round_trips(app: Application, seconds: float) -> Figures:
-    """Count the round trips of the relay and three consumers, at 9.3 events per second (800,000 a day)."""
-    count = int(9.3 * seconds)
-    before = app.round_trips.value
-    app.send_steadily("order", count, 1 / 9.3)
-    app.wait_for_calls("order", 3 * count)
-    return {"round_trips_per_event": (app.round_trips.value - before) / count}
-
-
 def measure_one_key(app: Application, seconds: float) -> Figures:
     """Handle backlogs of one key, until they have taken at least ``seconds`` together."""
     events = 0
@@ -131,11 +119,10 @@ def measure_one_key(app: Application, seconds: float) -> Figures:
 
 
 class Scenario(NamedTuple):
-    """With ``delay_ms``, even if it is 0, the worker connects through a proxy that counts its round trips."""
+    """With ``delay_ms``, the worker connects through a proxy that makes each round trip this much longer."""
 
     measure: Callable[[Application, float], Figures]
     seconds: float
-    consumers: int = 1
     delay_ms: float | None = None
     rounds: int = 1
 
@@ -144,7 +131,6 @@ SCENARIOS = {
     "recovery": Scenario(measure_recovery, 600),
     "slow-retries": Scenario(measure_slow_retries, 8),
     "busy-key": Scenario(measure_busy_key, 8),
-    "round-trips": Scenario(measure_round_trips, 10, consumers=3, delay_ms=0),
     "one-key": Scenario(measure_one_key, 10, delay_ms=2, rounds=3),
 }
 
@@ -153,17 +139,15 @@ SCENARIOS = {
 def start_application(scenario: Scenario, python: str) -> Iterator[Application]:
     with ExitStack() as stack:
         url = stack.enter_context(fresh_database("postgres"))
-        round_trips = multiprocessing.RawValue(ctypes.c_int64)
         writer = stack.enter_context(start_child("scenario", {"database": url}, python=python))
         if scenario.delay_ms is not None:
-            url = stack.enter_context(delayed(url, scenario.delay_ms, round_trips))
+            url = stack.enter_context(delayed(url, scenario.delay_ms))
 
         log = stack.enter_context(NamedTemporaryFile(prefix="pillarbox-bench-")).name
-        config = {"database": url, "log": log, "consumers": scenario.consumers}
-        stack.enter_context(start_child("scenario", config, python=python))
-        app = Application(writer, Path(log), round_trips)
+        stack.enter_context(start_child("scenario", {"database": url, "log": log}, python=python))
+        app = Application(writer, Path(log))
         app.send("warm-up", range(50))
-        app.wait_for_calls("warm-up", 50 * scenario.consumers)
+        app.wait_for_calls("warm-up", 50)
         yield app
 
 

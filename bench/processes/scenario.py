@@ -15,11 +15,11 @@ from pillarbox import Event, Pillarbox, Received, cli, install
 
 
 def main(config: ChildConfig) -> None:
-    """Run a worker if there are ``consumers`` and a ``log``, and otherwise the writer. Both need ``database``."""
+    """Run a worker if there is a ``log``, and otherwise the writer. Both need ``database``."""
     engine = create_engine(config["database"])
     app = Pillarbox(engine, broker="database")
     if "log" in config:
-        run_worker(app, config["consumers"], config["log"])
+        run_worker(app, config["log"])
         return
 
     install(engine)
@@ -31,9 +31,10 @@ def main(config: ChildConfig) -> None:
         reply("committed")
 
 
-def run_worker(app: Pillarbox, consumers: int, log: str) -> None:
+def run_worker(app: Pillarbox, log: str) -> None:
     descriptor = os.open(log, os.O_WRONLY | os.O_APPEND)
 
+    @app.consumer("bench", sources=["orders"]).on("order.created")
     def handle(event: Received[Any]) -> None:
         payload = event.payload
         started_at = time.monotonic()
@@ -44,9 +45,6 @@ def run_worker(app: Pillarbox, consumers: int, log: str) -> None:
             time.sleep(seconds)
         if fails:
             raise ConnectionError("The service is unavailable.")
-
-    for number in range(consumers):
-        app.consumer(f"bench-{number}", sources=["orders"]).on("order.created")(handle)
 
     globals()["app"] = app
     sys.argv[1:] = ["--app", f"{__name__}:app", "run", "--log-level", "error"]
