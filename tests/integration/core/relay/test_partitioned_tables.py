@@ -8,6 +8,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Event, Received, install, relay_for
 from pillarbox.brokers import Rejected
+from pillarbox.core.inbox import heartbeats
 from pillarbox.core.relay.sql.postgres import PostgresStatements
 from pillarbox.core.relay.sql.statements import READY
 from pillarbox.core.retention.pruner import Pruner
@@ -110,6 +111,8 @@ def test_partitioned_receipts_broker_messages_and_inbox_records_work(outbox: Out
         running.wait_until(lambda: outbox.count("pillarbox_inbox_event") == KEYS, 30)
     assert outbox.count("pillarbox_receipt") == KEYS
 
+    with outbox.engine.begin() as connection:
+        heartbeats.remove(connection, "stock")  # Otherwise pruning keeps events for the lag in the last heartbeat.
     with closing(Pruner(outbox.engine, RetentionConfig(keep=0))) as pruner:
         while not pruner.step().finished:
             pass
