@@ -41,17 +41,17 @@ def test_a_form_for_several_groups_shows_each_error_with_its_count(dashboard: Da
 
 
 def test_a_group_shows_its_different_texts_unless_they_are_hidden(dashboard: DashboardHarness, inline: Inline) -> None:
-    park(dashboard, *(f"ValueError: bank {number}" for number in (1, 1, 2, 3, 4, 5, 6, 7)))
-    others = "and 2 more with other numbers, IDs or SQL parameters"
+    park(dashboard, *(f"ValueError: bank {number}" for number in range(7) for _ in range(2)))  # Any five are shown.
+    others = "and 4 more with other numbers, IDs or SQL parameters"
 
     page = dashboard.open("failures").assert_text("1 reason")
     for shown in (page, page.click("Discard…")):
-        shown.assert_text(" × ValueError: bank", others)  # noqa: RUF001
+        shown.assert_text("2 × ValueError: bank", others)  # noqa: RUF001
     assert "bank" not in dashboard.open("failures", payloads="nobody").click("Discard…").text
     assert "bank" not in dashboard.open("failures", payloads="nobody").text
 
     preview = inline.run("failures", "discard", "--all", "--dry-run", "--reason", "test", env=dashboard.shop.env)
-    assert len(re.findall(r"\d x ValueError: bank \d", preview.err)) == 5
+    assert len(re.findall(r"2 x ValueError: bank \d", preview.err)) == 5
 
 
 def test_the_command_shows_every_error_however_many_there_are(dashboard: DashboardHarness, inline: Inline) -> None:
