@@ -27,8 +27,8 @@ from pillarbox.db.connections.transactions import MAX_TRIES, Transactions
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.urls import parse_url
 from pillarbox.errors import ConfigError, DatabaseBusyError
+from pillarbox.guards.handling.scope import separate_transaction
 from pillarbox.support import test_mode
-from pillarbox.support.handler_scope import separate_transaction
 
 T = TypeVar("T")
 

@@ -291,7 +291,7 @@ import os
 from unittest.mock import patch
 import django
 from django.db import connection
-from pillarbox.frameworks.django.guards import can_commit_alone
+from pillarbox.guards.watch_django import can_commit_alone
 
 connection.ensure_connection()
 django.setup()

@@ -19,11 +19,8 @@ from sqlalchemy.orm import Session, SessionTransaction
 
 from pillarbox.core.inbox.deduplication import Inbox, check_event_id, inbox_connection_of, refuse_unfinished
 from pillarbox.core.inbox.deduplication_sql import finish_records, start_records
-from pillarbox.core.inbox.deferred_commit import DeferredCommit
-from pillarbox.core.inbox.other_connections import allow_if_recorded, guard_task
 from pillarbox.core.inbox.own_schema import find_inbox_table
 from pillarbox.core.inbox.reserved_records import refuse_reserved_records
-from pillarbox.core.inbox.transaction_guard import TransactionGuard
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.drivers.private_sqlalchemy import (
     get_session_connections,
@@ -31,6 +28,9 @@ from pillarbox.db.drivers.private_sqlalchemy import (
     session_has_opened,
 )
 from pillarbox.errors import InvalidConsumerError, InvalidHandlerError, PartialCommitError, SessionTypeError
+from pillarbox.guards.handling.deferred_commit import DeferredCommit
+from pillarbox.guards.handling.other_connections import allow_if_recorded, guard_task
+from pillarbox.guards.handling.transaction_guard import TransactionGuard
 from pillarbox.support import faultpoints
 from pillarbox.support.introspection import signature_of
 from pillarbox.support.text.logs import get_logger

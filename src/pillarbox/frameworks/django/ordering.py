@@ -12,7 +12,7 @@ from django.db import Error
 from pillarbox.core.outbox import ordering
 from pillarbox.core.outbox.ordering import AddCall
 from pillarbox.frameworks.django.executor import CursorExecutor
-from pillarbox.frameworks.django.guards import TransactionTotals, refuse_early_end
+from pillarbox.guards.watch_django import TransactionTotals, refuse_early_end
 
 
 def watch_order(db: Any) -> None:

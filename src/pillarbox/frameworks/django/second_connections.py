@@ -1,4 +1,4 @@
-"""Pass the statements that a handler runs on Django's other connections to ``core/inbox/other_connections.py``.
+"""Pass the statements that a handler runs on Django's other connections to ``guards/handling/other_connections.py``.
 
 Every Django process imports this module, so it imports SQLAlchemy only inside a handler.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from pillarbox.support.handler_scope import find_scope
+from pillarbox.guards.handling.scope import find_scope
 
 
 def install_write_guard(connection: Any, **_: Any) -> None:

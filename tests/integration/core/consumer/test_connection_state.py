@@ -7,8 +7,8 @@ from sqlalchemy import Engine, NullPool, create_engine, func, select, text
 from sqlalchemy.orm import Session
 
 from pillarbox import Inbox, Received
-from pillarbox.core.inbox.connection_state import ConnectionState
 from pillarbox.core.inbox.once import OnceHandler
+from pillarbox.guards.handling.connection_state import ConnectionState
 from pillarbox_lab.conformance.consumer_harness import Thing, write_effect
 from tests.support.consumer import any_driver
 from tests.support.consumer.any_driver import Service

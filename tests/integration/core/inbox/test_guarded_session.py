@@ -16,10 +16,10 @@ from sqlalchemy.exc import DBAPIError, IntegrityError, NoResultFound
 from sqlalchemy.orm import Session
 from sqlalchemy.orm.exc import FlushError
 
-from pillarbox.core.inbox.deferred_commit import DeferredCommit
-from pillarbox.core.inbox.transaction_guard import TransactionGuard
 from pillarbox.db.connections.sqlite import sqlite_engine
 from pillarbox.errors import HandlerEndedTransactionError
+from pillarbox.guards.handling.deferred_commit import DeferredCommit
+from pillarbox.guards.handling.transaction_guard import TransactionGuard
 from pillarbox_lab.conformance.consumer_harness import effect, write_effect
 from tests.support.consumer.notes import Note
 from tests.support.databases.savepoints import (

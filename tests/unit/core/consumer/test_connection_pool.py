@@ -9,7 +9,7 @@ from sqlalchemy.exc import OperationalError
 
 from pillarbox.core.consumer.transactions import connection_pool
 from pillarbox.core.consumer.transactions.connection_pool import Borrower, ConnectionPool, OpenConnection
-from pillarbox.core.inbox.transaction_guard import TransactionGuard
+from pillarbox.guards.handling.transaction_guard import TransactionGuard
 
 
 @pytest.mark.parametrize(("is_connecting", "expected_wait"), [(False, 0.5), (True, 5.0)])

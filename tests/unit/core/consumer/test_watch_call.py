@@ -12,8 +12,8 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Received
 from pillarbox.core.consumer.handlers.registry import make_handler
-from pillarbox.core.consumer.transactions.second_sessions import watch_call
 from pillarbox.errors import UncommittedWritesError
+from pillarbox.guards.handling.second_sessions import watch_call
 from pillarbox_lab.conformance.consumer_harness import write_effect
 from tests.support.consumer.notes import Note
 from tests.support.databases.savepoints import PLACES, Place

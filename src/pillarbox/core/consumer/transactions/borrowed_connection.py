@@ -13,7 +13,6 @@ from pillarbox.core.consumer.transactions.connection_pool import Borrower, OpenC
 from pillarbox.core.consumer.transactions.isolation import Isolation, level_error
 from pillarbox.core.inbox.deduplication_sql import QUALIFY_KEY
 from pillarbox.core.inbox.own_schema import pin_inbox_schema
-from pillarbox.core.inbox.transaction_guard import TransactionGuard
 from pillarbox.db.application.transaction_state import driver_of
 from pillarbox.db.connections.execution_options import BEGIN_OPTION
 from pillarbox.db.connections.network_timeouts import (
@@ -29,6 +28,7 @@ from pillarbox.db.error_translation import translate_error
 from pillarbox.db.inspection import check_schema
 from pillarbox.db.migrations.revision import refuse_outdated_tables
 from pillarbox.errors import InvalidConsumerError, TablesMissingError
+from pillarbox.guards.handling.transaction_guard import TransactionGuard
 
 IDLE_TIMEOUT_SECONDS: Final = 600.0
 """The server ends a transaction that is idle for this long, so that a hung consumer cannot keep its locks.

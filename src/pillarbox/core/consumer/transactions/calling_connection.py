@@ -21,12 +21,12 @@ from pillarbox.core.consumer.handlers.registry import Handler, HandlerArgument
 from pillarbox.core.consumer.transactions.borrowed_connection import BorrowedConnection
 from pillarbox.core.consumer.transactions.connection_pool import Borrower
 from pillarbox.core.consumer.transactions.handler_sessions import HandlerSessions, close_session
-from pillarbox.core.consumer.transactions.second_sessions import watch_call
-from pillarbox.core.inbox.deferred_commit import DeferredCommit
-from pillarbox.core.inbox.other_connections import create_scope
-from pillarbox.db.application.handler_connection import HandlerConnection
 from pillarbox.errors import HandlerTimeoutError
-from pillarbox.support.handler_scope import HandlerScope
+from pillarbox.guards.handling.deferred_commit import DeferredCommit
+from pillarbox.guards.handling.handler_connection import HandlerConnection
+from pillarbox.guards.handling.other_connections import create_scope
+from pillarbox.guards.handling.scope import HandlerScope
+from pillarbox.guards.handling.second_sessions import watch_call
 from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")

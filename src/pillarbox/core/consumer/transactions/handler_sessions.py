@@ -11,14 +11,14 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, a
 from sqlalchemy.orm import Session, sessionmaker
 
 from pillarbox.core.consumer.handlers.registry import Handler
-from pillarbox.core.inbox.transaction_guard import TransactionGuard
 from pillarbox.core.outbox.after_commit import COMMIT_IS_FINAL
 from pillarbox.db.application.database_argument import SessionMaker, call_if_function, database_of
 from pillarbox.db.application.sessions import same_engine
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.urls import mask_database_url
 from pillarbox.errors import EngineMismatchError, InvalidHandlerError
-from pillarbox.support.handler_scope import HandlerScope
+from pillarbox.guards.handling.scope import HandlerScope
+from pillarbox.guards.handling.transaction_guard import TransactionGuard
 
 DatabaseArgument: TypeAlias = "Database | SessionMaker | Callable[[], Database | SessionMaker | HandlerDatabase]"
 """The ``database`` argument of ``Pillarbox`` and ``Consumer``. `HandlerDatabase` is for internal use."""

@@ -9,10 +9,10 @@ from sqlalchemy import Connection, Transaction
 from pillarbox.core.consumer.transactions.connection_pool import OpenConnection
 from pillarbox.core.consumer.transactions.inbox_connection import AsyncInboxConnection, InboxConnection, T
 from pillarbox.core.inbox.own_schema import pin_inbox_schema
-from pillarbox.core.inbox.transaction_guard import TransactionGuard
 from pillarbox.db.application.outer_transactions import is_same_database
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.inspection import check_schema
+from pillarbox.guards.handling.transaction_guard import TransactionGuard
 
 
 class SavepointInboxConnection(InboxConnection):

@@ -32,15 +32,15 @@ from sqlalchemy.orm.attributes import instance_state, set_committed_value
 from sqlalchemy.orm.exc import FlushError
 from sqlalchemy.util import await_only
 
-from pillarbox.core.inbox.transaction_guard import (
+from pillarbox.db.application.sessions import not_awaited_error
+from pillarbox.db.drivers.private_sqlalchemy import get_session_listeners
+from pillarbox.guards.handling.scope import running_listeners
+from pillarbox.guards.handling.transaction_guard import (
     ROLLED_BACK,
     StatementsSinceCommit,
     TransactionGuard,
     override_attributes,
 )
-from pillarbox.db.application.sessions import not_awaited_error
-from pillarbox.db.drivers.private_sqlalchemy import get_session_listeners
-from pillarbox.support.handler_scope import running_listeners
 from pillarbox.support.process.exit_errors import EXIT_ERRORS
 from pillarbox.support.text.logs import get_logger
 

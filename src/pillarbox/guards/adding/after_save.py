@@ -16,7 +16,7 @@ from django.db import connections
 from django.db.models import Model
 from django.db.models.signals import post_save
 
-from pillarbox.frameworks.django.guards import is_atomic
+from pillarbox.guards.watch_django import is_atomic
 
 _ALIAS_ATTRIBUTE: Final = "pillarbox_commits_on"  # Of `Model._state`: the database on which save() commits by itself.
 

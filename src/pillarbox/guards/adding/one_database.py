@@ -25,9 +25,9 @@ from pillarbox.db.drivers.private_sqlalchemy import (
     get_session_connections,
     listen_while_in_use,
 )
-from pillarbox.db.statements import find_called_names, looks_like_read, writes_business_data
 from pillarbox.db.urls import mask_database_url
 from pillarbox.errors import EngineMismatchError
+from pillarbox.guards.statement import find_called_names, looks_like_read, writes_business_data
 
 _SESSION_KEY: Final = "pillarbox.branches"  # In Session.info: (current transaction, list of its branches).
 _CONNECTION_KEY: Final = "pillarbox.branch"  # In Connection.info: the connection's branch.

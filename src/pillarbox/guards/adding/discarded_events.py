@@ -24,16 +24,16 @@ from sqlalchemy.engine import ExecutionContext
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
 from pillarbox.core.outbox.guards import TransactionState, find_transaction_state
-from pillarbox.db.application.closing import check_on_close
 from pillarbox.db.drivers.private_sqlalchemy import (
     session_ends_transaction,
     session_has_opened,
     watch_unflushed_changes,
 )
 from pillarbox.db.schema import inbox_event
-from pillarbox.db.statements import looks_like_read, writes_business_data
 from pillarbox.errors import EventsDiscardedError
 from pillarbox.events.message import Message
+from pillarbox.guards.adding.closing import check_on_close
+from pillarbox.guards.statement import looks_like_read, writes_business_data
 from pillarbox.support import lost_events
 
 _WORK_KEY: Final = "_pillarbox_work"  # An attribute of the session or connection, because applications clear `info`.

@@ -11,9 +11,9 @@ from typing import Any
 
 from django.db import connections
 
-from pillarbox.db.statements import looks_like_read
 from pillarbox.errors import EngineMismatchError
-from pillarbox.frameworks.django.guards import is_atomic
+from pillarbox.guards.statement import looks_like_read
+from pillarbox.guards.watch_django import is_atomic
 
 
 def install_mirror_guard(connection: Any, **_: Any) -> None:

@@ -24,11 +24,11 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session, SessionTransaction
 
 from pillarbox.core.consumer.handlers.registry import Handler
-from pillarbox.db.application.multi_engine import has_hidden_write
 from pillarbox.db.application.transaction_state import is_autocommit
 from pillarbox.db.drivers.private_sqlalchemy import get_session_binds, observe_changes, session_has_opened
-from pillarbox.db.statements import find_called_names, looks_like_read
 from pillarbox.errors import UncommittedWritesError
+from pillarbox.guards.adding.one_database import has_hidden_write
+from pillarbox.guards.statement import find_called_names, looks_like_read
 from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")

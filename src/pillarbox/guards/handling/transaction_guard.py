@@ -15,13 +15,13 @@ from weakref import WeakSet
 from sqlalchemy import Connection, Engine, Transaction, event
 from sqlalchemy.engine import ExceptionContext
 
-from pillarbox.core.inbox.connection_state import SET_LOCALLY, SETS_BEHIND_POOLER, ConnectionState
-from pillarbox.db.application.multi_engine import calls_writing_function
 from pillarbox.db.application.transaction_state import ends_transaction
 from pillarbox.db.connections.pooler import leads_to_pooler
-from pillarbox.db.statements import find_called_names, looks_like_read, writes_business_data
 from pillarbox.errors import HandlerEndedTransactionError, InvalidHandlerError, PillarboxError, SessionClosedError
-from pillarbox.support.handler_scope import find_scope
+from pillarbox.guards.adding.one_database import calls_writing_function
+from pillarbox.guards.handling.connection_state import SET_LOCALLY, SETS_BEHIND_POOLER, ConnectionState
+from pillarbox.guards.handling.scope import find_scope
+from pillarbox.guards.statement import find_called_names, looks_like_read, writes_business_data
 
 ROLLED_BACK: Final = (
     "rolled back or closed its session (or caught an error from a flush or from a `with session.begin():` block, which"

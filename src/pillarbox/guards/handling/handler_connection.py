@@ -7,7 +7,7 @@ from typing import Any
 
 from sqlalchemy import Connection
 
-from pillarbox.support.handler_scope import HandlerScope
+from pillarbox.guards.handling.scope import HandlerScope
 
 
 class HandlerConnection(Connection):

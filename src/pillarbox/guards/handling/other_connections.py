@@ -15,11 +15,11 @@ from typing import Any, Final
 from sqlalchemy import URL, Connection, Engine, event
 
 from pillarbox.db.application.borrowing import is_borrowing
-from pillarbox.db.application.multi_engine import calls_writing_function
 from pillarbox.db.application.sessions import same_engine
 from pillarbox.db.connections.sqlite import is_in_memory
-from pillarbox.db.statements import find_called_names, looks_like_read
-from pillarbox.support.handler_scope import HandlerScope, find_scope, separate_transaction
+from pillarbox.guards.adding.one_database import calls_writing_function
+from pillarbox.guards.handling.scope import HandlerScope, find_scope, separate_transaction
+from pillarbox.guards.statement import find_called_names, looks_like_read
 from pillarbox.support.process.background_work import is_background_work
 
 _STORES_NOTHING: Final = re.compile(
