@@ -35,8 +35,10 @@ def load_password(parts: BrokerUrl) -> Reloading[str | None]:
 
     def read() -> str:
         try:
-            return Path(path).read_text("utf-8").rstrip("\r\n")
-        except (OSError, UnicodeDecodeError) as error:
+            return Path(path).read_text("utf-8-sig").rstrip("\r\n")
+        except UnicodeDecodeError:  # Its message quotes a byte of the password.
+            raise InvalidUrlError(f"The password file {path} is not UTF-8.", fix="Save it as UTF-8.") from None
+        except OSError as error:
             raise InvalidUrlError(
                 f"{parts.redacted}: the password cannot be read: {error}.", fix=f"Check {path}."
             ) from error

@@ -62,14 +62,16 @@ def read_file(path: Path) -> Iterator[Discrepancy]:
     decoder = msgspec.json.Decoder(Discrepancy)
     line_number = 0
     try:
-        with path.open("rb") as lines:
+        with path.open(encoding="utf-8-sig") as lines:
             for line in lines:
                 line_number += 1
                 if line.strip():
                     yield decoder.decode(line)
     except OSError as error:
         raise InvalidFileError(f"{path} cannot be read: {error.strerror}.") from error
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+    except UnicodeDecodeError as error:
+        raise InvalidFileError(f"{path} is not UTF-8.", fix="Save it as UTF-8.") from error
+    except msgspec.DecodeError as error:
         raise InvalidFileError(f"Line {line_number} of {path} was not written by `reconcile`: {error}.") from error
 
 
