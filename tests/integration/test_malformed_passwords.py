@@ -16,8 +16,9 @@ from sqlalchemy import create_engine, make_url
 from pillarbox import install, relay_for
 from pillarbox.brokers.tasks.discovery import load_applications
 from pillarbox.brokers.tasks.publisher import TaskPublisher
+from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.urls import parse_url
-from pillarbox.errors import InvalidUrlError, PillarboxError
+from pillarbox.errors import DatabaseUnavailableError, InvalidUrlError, PillarboxError
 from pillarbox.frameworks.celery import delay
 from pillarbox.support.config import Config
 from pillarbox.support.config.locations import describe_location
@@ -92,8 +93,19 @@ def test_an_engines_errors_hide_the_end_of_a_password_with_an_at_sign_and_a_slas
     assert not PASSWORD_PARTS.search(str(refusal.value))
 
 
+@pytest.mark.parametrize("scheme", ["postgresql+psycopg", "mysql+pymysql"])
+def test_an_applications_own_engine_is_shown_without_the_end_of_its_password(scheme: str, tmp_path: Path) -> None:
+    socket = "host" if scheme.startswith("postgresql") else "unix_socket"
+    engine = create_engine(f"{scheme}://app:Zq9a@Zq9d:48151/Zq9b@db/shop?{socket}={tmp_path}/missing")
+
+    with pytest.raises(DatabaseUnavailableError, match="%40") as failure:
+        Transactions(engine, tries=1).read(lambda connection: None)
+    assert not PASSWORD_PARTS.search(f"{failure.value} {describe_location(engine)}")
+
+
 def test_an_engine_may_select_a_server_of_vitess() -> None:
     assert parse_url(make_url("mysql://app:secret@127.0.0.1:1/shop@primary")).database == "shop@primary"
+    assert "127.0.0.1:1/shop" in describe_location(make_url("mysql://app:secret@127.0.0.1:1/shop%40primary"))
 
 
 @pytest.mark.parametrize(

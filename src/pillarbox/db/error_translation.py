@@ -27,6 +27,7 @@ from pillarbox.support.text.masking import (
     MASK,
     list_options_after_password,
     mask_text,
+    may_end_password,
 )
 
 _MAX_QUOTED_LENGTH: Final = 60
@@ -199,6 +200,9 @@ def _mask_password(text: str, url: str | URL) -> str:
         return text
 
     password = parsed.password
+    if password is not None and ("@" in (parsed.host or "") or may_end_password(parsed.database or "")):
+        # A driver quotes the host, the port and the database's name in its own ways.
+        return "the reason is hidden, because the URL's password may have an '@' that is not written as %40"
     if not password or len(password) < 3 or password == parsed.username:
         return text
     return text.replace(password, MASK)

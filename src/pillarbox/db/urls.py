@@ -17,11 +17,9 @@ from pillarbox.support.text.masking import (
     MASK,
     has_misplaced_at,
     mask_whole_url,
+    may_end_password,
 )
 
-_AT_IN_DATABASE: Final = re.compile(
-    r"@(?!(?:primary|replica|rdonly)\Z)"
-)  # Vitess selects a server with these suffixes.
 _OPTION_AS_PASSWORD: Final = re.compile(r"[0-9]{1,5}(?:/[^?]*+)?\?[^=]*+=")
 """Matches a parsed password that is really the URL's port, database and options.
 
@@ -54,7 +52,7 @@ def parse_url(url: str | URL) -> URL:
     # SQLAlchemy ends the password at the first "@" and treats the rest as the host. That part of the password would
     # then appear in DNS queries and error messages.
     has_unescaped_at = "@" in (parsed.host or "")
-    if not isinstance(url, str) and parsed.password is not None and _AT_IN_DATABASE.search(parsed.database or ""):
+    if not isinstance(url, str) and parsed.password is not None and may_end_password(parsed.database or ""):
         raise InvalidUrlError(
             "The engine's database name contains an '@', so it may be the end of a password that is not encoded.",
             fix="Write each @ in a password as %40, and each / as %2F.",
