@@ -1,7 +1,7 @@
 """Events and tasks wait while their destination could lose them, until it is corrected or the risk is accepted."""
 
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any
 
 import dramatiq
@@ -11,10 +11,12 @@ from dramatiq.brokers.redis import RedisBroker
 
 from pillarbox import Exchange, RelaySettings, Topic, relay_for
 from pillarbox.brokers import Confirmed, Outcome, Publisher, Rejected
+from pillarbox.brokers.nats.errors import CLIENT_ERRORS
 from pillarbox.brokers.tasks import redis_guard
 from pillarbox.brokers.tasks.discovery import load_applications
 from pillarbox.brokers.tasks.publisher import TaskPublisher
 from pillarbox.core.relay import Relay
+from pillarbox.errors import BrokerError
 from pillarbox.frameworks.celery import delay
 from pillarbox.frameworks.dramatiq import configure, send
 from pillarbox_lab.brokers import open_publisher
@@ -29,7 +31,7 @@ from tests.support.relay.outbox_harness import FAST_SETTINGS, OutboxHarness, fin
 from tests.support.relay.running import running
 from tests.support.relay_intervals import with_intervals
 from tests.support.servers.kafka_broker import KafkaBroker
-from tests.support.servers.nats_server import Streams, own_nats
+from tests.support.servers.nats_server import Streams, nats_cluster, own_nats
 from tests.support.servers.redis_server import OwnRedis
 
 
@@ -88,6 +90,7 @@ def test_tasks_wait_until_their_redis_is_corrected(
 
     with running(make_relay(harness, tasks=app), "relay") as relay:
         wait_for_finding(harness, f"CONFIG SET {setting}")
+        wait_for_finding(harness, "False")  # The finding is long enough to end with the way to accept the risk.
         assert redis.client.llen(queue) == 0
         assert not relay.health().ready
 
@@ -107,6 +110,19 @@ def test_tasks_are_sent_to_a_default_redis_if_the_risk_is_accepted(
     make_relay(harness, tasks=app).run(until_empty=True)
 
     assert redis.client.llen(queue) == harness.count("pillarbox_receipt") == 3
+
+
+@pytest.mark.parametrize("library", ["celery", "dramatiq"])
+def test_tasks_wait_while_their_redis_denies_info(harness: OutboxHarness, redis: OwnRedis, library: str) -> None:
+    redis.client.execute_command("ACL SETUSER shop on >secret ~* &* +@all -@dangerous")
+    app, queue = add_tasks(harness, library, redis.url.replace("//", "//shop:secret@"))
+
+    with running(make_relay(harness, tasks=app), "relay"):
+        wait_for_finding(harness, "ACL rule +info")
+        assert redis.client.llen(queue) == 0
+
+        redis.client.execute_command("ACL SETUSER shop +info")
+        wait_until(lambda: harness.count("pillarbox_receipt") == 3, 60)
 
 
 def test_a_change_of_redis_is_noticed_on_an_open_connection(redis: OwnRedis, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -202,6 +218,7 @@ def streams(nats_url: str) -> Iterator[Streams]:
         ({"max_bytes": 50_000}, "--discard new"),
         ({"max_msgs_per_subject": 5, "discard": "new"}, "--discard-per-subject"),
         ({"retention": "interest"}, "--retention limits"),
+        ({"persist_mode": "async"}, "default persist mode"),
     ],
 )
 @pytest.mark.matrix("each_combination")
@@ -215,6 +232,24 @@ def test_a_stream_that_discards_unread_events_is_refused_unless_the_risk_is_acce
 
     with closing(open_publisher(f"{streams.url}?durable=no")) as publisher:
         assert isinstance(publish(publisher, Topic(name)), Confirmed)
+
+
+@pytest.mark.services
+def test_on_a_cluster_a_stream_needs_replicas() -> None:
+    def configure_stream(action: str, replicas: int) -> bool:
+        config = {"name": "orders", "subjects": ["orders"], "storage": "file", "num_replicas": replicas}
+        with suppress(BrokerError, *CLIENT_ERRORS), closing(Streams(nodes[0].url)) as streams:
+            has_leader = "error" not in streams.api("INFO")
+            return has_leader and "error" not in streams.api(f"STREAM.{action}.orders", config)
+        return False
+
+    with nats_cluster() as nodes:
+        wait_until(lambda: configure_stream("CREATE", replicas=1), 60, interval=0.2)
+        with closing(open_publisher(nodes[0].url)) as publisher:
+            assert_not_durable(publish(publisher, Topic("orders")), "nats stream edit orders --replicas 3")
+
+            wait_until(lambda: configure_stream("UPDATE", replicas=3), 60, interval=0.2)
+            wait_until(lambda: isinstance(publish(publisher, Topic("orders")), Confirmed), 60, interval=0.2)
 
 
 def test_only_the_routing_keys_of_the_weak_stream_are_refused(streams: Streams) -> None:

@@ -21,4 +21,4 @@ def test_the_topics_are_checked_although_connecting_takes_seconds(
         proxy.delay(0.7)
         broker = ResolvedBroker.of(proxy.through(f"kafka://{host}:{port}"))
         with pytest.raises(BrokerMisconfiguredError, match="no topic"):  # The first topic has passed.
-            require_usable_topics(broker, [topic, f"{topic}-misspelled"])
+            require_usable_topics(broker, [topic, f"{topic}-misspelled"], "Nothing was done")

@@ -20,7 +20,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from pillarbox import Event, Exchange, Outbox, PillarboxWarning, errors, relay_for
+from pillarbox import Event, Exchange, Outbox, errors, relay_for
 from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable, Unknown
 from pillarbox.brokers.tasks.celery import CeleryApplication
 from pillarbox.brokers.tasks.publisher import TaskPublisher
@@ -315,11 +315,16 @@ def test_a_task_that_is_called_directly_runs_each_time(app, engine):
     assert logged_work(engine) == ["1", "1"]
 
 
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
 @pytest.mark.parametrize("option", ["acks_late", "reject_on_worker_lost"])
-def test_a_task_that_a_crash_would_lose_causes_a_warning(app, option):
-    setattr(app.tasks["double"], option, False)
-    with pytest.warns(PillarboxWarning, match="task_acks_late"):
-        assert run_as_worker(app.tasks["double"], 1) == 2
+def test_a_task_that_a_crash_would_lose_is_refused(app, engine, option):
+    @app.task(shared=False, **{option: False})
+    def forward():
+        return app.tasks["double"].run(1)
+
+    with pytest.raises(errors.InvalidConsumerError, match="task_acks_late"):
+        run_as_worker(forward)
+    assert logged_work(engine) == []
 
 
 def test_each_call_that_a_task_makes_to_a_function_with_once_runs(app, engine):

@@ -35,6 +35,10 @@ class Order(BaseModel):
     id: int
 
 
+def create_rabbit_broker():
+    return rabbit.RabbitBroker(ack_policy=AckPolicy.NACK_ON_ERROR)
+
+
 @pytest.fixture
 def engine(sqlite_url):
     with installed_engine(sqlite_url) as engine:
@@ -110,7 +114,7 @@ async def test_duplicates_are_removed_from_a_batch(broker_url, source, engine, s
 
 
 async def test_a_duplicate_is_not_run_and_publishes_nothing(engine):
-    broker = nats.NatsBroker()
+    broker = nats.NatsBroker(ack_policy=AckPolicy.NACK_ON_ERROR)
     answers = broker.publisher("answers")
 
     @answers
@@ -129,7 +133,7 @@ async def test_a_duplicate_is_not_run_and_publishes_nothing(engine):
 
 
 async def test_distinct_ids_from_other_producers_are_each_applied_once(engine):
-    broker = rabbit.RabbitBroker()
+    broker = create_rabbit_broker()
 
     @broker.subscriber("orders")
     @once("stock", sessionmaker(engine))
@@ -170,7 +174,7 @@ async def test_messages_that_share_an_id_differ_by_their_source_type_and_key(eng
 
 
 async def test_messages_without_a_type_differ_by_their_routing_key(engine):
-    broker, exchange = rabbit.RabbitBroker(), rabbit.RabbitExchange("shop", type=rabbit.ExchangeType.TOPIC)
+    broker, exchange = create_rabbit_broker(), rabbit.RabbitExchange("shop", type=rabbit.ExchangeType.TOPIC)
 
     @broker.subscriber(rabbit.RabbitQueue("orders", routing_key="order.*"), exchange)
     @once("stock", sessionmaker(engine))
@@ -184,7 +188,7 @@ async def test_messages_without_a_type_differ_by_their_routing_key(engine):
 
 
 async def test_a_session_injected_by_depends_commits_with_the_inbox_record(engine, sessions):
-    broker = rabbit.RabbitBroker()
+    broker = create_rabbit_broker()
 
     async def get_session():
         async with sessions.begin() as session:
@@ -205,11 +209,11 @@ async def test_a_session_injected_by_depends_commits_with_the_inbox_record(engin
 @pytest.mark.parametrize(
     ("policy", "retry_delay", "raised", "outcome"),
     [
-        (AckPolicy.REJECT_ON_ERROR, 1, KeyError, "NACKED"),
+        (AckPolicy.NACK_ON_ERROR, 1, KeyError, "NACKED"),
         (AckPolicy.REJECT_ON_ERROR, None, KeyError, "REJECTED"),
-        (AckPolicy.REJECT_ON_ERROR, 1, RejectMessage, "REJECTED"),
-        (AckPolicy.REJECT_ON_ERROR, 1, AckMessage, "ACKED"),
-        (AckPolicy.ACK, 1, KeyError, "NACKED"),
+        (AckPolicy.NACK_ON_ERROR, 1, RejectMessage, "REJECTED"),
+        (AckPolicy.NACK_ON_ERROR, 1, AckMessage, "ACKED"),
+        (AckPolicy.MANUAL, 1, KeyError, "NACKED"),
         (AckPolicy.MANUAL, 1, None, "ACKED"),
         (AckPolicy.MANUAL, 1, AckMessage, "ACKED"),
     ],
@@ -217,7 +221,7 @@ async def test_a_session_injected_by_depends_commits_with_the_inbox_record(engin
 async def test_a_message_is_acknowledged_exactly_when_its_transaction_commits(
     engine, sessions, policy, retry_delay, raised, outcome
 ):
-    broker, seen = rabbit.RabbitBroker(), []
+    broker, seen = create_rabbit_broker(), []
 
     @broker.subscriber("orders", ack_policy=policy)
     @once("stock", sessions, retry_delay=retry_delay)
@@ -234,7 +238,7 @@ async def test_a_message_is_acknowledged_exactly_when_its_transaction_commits(
 
 
 async def test_correlation_id_and_trace_are_propagated(sessions, pillarbox_outbox):
-    broker, router = rabbit.RabbitBroker(), rabbit.RabbitRouter()
+    broker, router = create_rabbit_broker(), rabbit.RabbitRouter(ack_policy=AckPolicy.NACK_ON_ERROR)
     outbox = BrokerOutbox(broker, Outbox(routes={Order: "placed"}))
 
     @router.subscriber("orders")
@@ -265,11 +269,20 @@ async def test_a_broker_that_acknowledges_first_does_not_start(sessions, kafka_u
             await broker.start()
 
 
+@pytest.mark.parametrize("options", [{}, {"ack_policy": AckPolicy.ACK}], ids=["default", "ack"])
+async def test_a_broker_that_discards_a_message_after_a_middlewares_error_does_not_start(sessions, options):
+    broker = rabbit.RabbitBroker(**options)
+    broker.subscriber("orders")(once("stock", sessions)(noop_handler))
+    with pytest.raises(errors.InvalidConsumerError, match=r"a middleware fails(.|\n)*NACK_ON_ERROR"):
+        async with rabbit.TestRabbitBroker(broker):
+            pass
+
+
 async def test_invalid_handlers_raise_errors_that_explain_the_fix(engine, sessions):
     async def injected(session=Depends(lambda: sessions())): ...
     async def other_name(order: Order, db=Depends(lambda: sessions())): ...
 
-    broker = nats.NatsBroker()
+    broker = nats.NatsBroker(ack_policy=AckPolicy.NACK_ON_ERROR)
     handler = broker.subscriber("sync")(once("stock", sessionmaker(engine))(noop_handler))
     broker.subscriber("two")(once("stock", sessions)(other_name))
     for session_factory, function, pattern in (
@@ -289,7 +302,7 @@ async def test_invalid_handlers_raise_errors_that_explain_the_fix(engine, sessio
 
 
 async def test_a_decorator_between_subscriber_and_once_keeps_the_broker_from_starting(sessions):
-    broker = rabbit.RabbitBroker()
+    broker = create_rabbit_broker()
 
     @once("billing", sessions)
     async def bill(order: Order): ...

@@ -13,16 +13,17 @@ from tests.support.frameworks.workers import die_once_at, first_time, log_work
 
 
 def create_subscriber(client: str, url: str, source: str):
-    """Return a broker and a subscriber whose acknowledgment policy, without ``@once``, would drop a failed message."""
+    """Return a broker and a subscriber with the acknowledgment policy that the guide shows."""
     module = import_module(f"faststream.{client}")
+    policy = AckPolicy.NACK_ON_ERROR
     if client == "rabbit":
-        broker = module.RabbitBroker(url, default_channel=module.Channel(prefetch_count=1))
+        broker = module.RabbitBroker(url, ack_policy=policy, default_channel=module.Channel(prefetch_count=1))
         return broker, broker.subscriber(module.RabbitQueue(source, durable=True))
     if client == "nats":
-        broker, stream = module.NatsBroker(url), module.JStream(source, declare=False)
+        broker, stream = module.NatsBroker(url, ack_policy=policy), module.JStream(source, declare=False)
         config = module.ConsumerConfig(ack_wait=2, max_ack_pending=1)
         return broker, broker.subscriber(source, stream=stream, durable="stock", pull_sub=True, config=config)
-    broker = module.KafkaBroker(url.removeprefix("kafka://").split(","), ack_policy=AckPolicy.REJECT_ON_ERROR)
+    broker = module.KafkaBroker(url.removeprefix("kafka://").split(","), ack_policy=policy)
     partitions = [module.TopicPartition(source, 0)]  # manual assignment avoids waiting for a rebalance after the kill
     return broker, broker.subscriber(partitions=partitions, group_id=source, auto_offset_reset="earliest")
 

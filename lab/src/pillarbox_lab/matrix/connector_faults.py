@@ -130,8 +130,9 @@ class _Workers:
     def record_receipts(self, engine: Engine) -> None:
         """Record the events that are in Kafka as sent in the outbox, as `pillarbox debezium confirm` does."""
         transactions = Transactions(engine)
-        with closing(ResolvedBroker.of(self._cell.broker.url).load("topic_reader")()) as reader:
-            write_receipts(transactions, reader)
+        broker = ResolvedBroker.of(self._cell.broker.url)
+        with closing(broker.load("topic_reader")()) as reader:
+            write_receipts(transactions, broker, reader)
 
     def deliver(self, alarms: Sequence[ScheduledAlarm]) -> None:
         """Commit the alarms and wait until they are in Kafka."""

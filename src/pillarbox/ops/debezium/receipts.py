@@ -11,18 +11,20 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
-from itertools import islice
+from itertools import groupby, islice
+from operator import itemgetter
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from sqlalchemy import Connection
 
+from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.core.relay.sql.debezium import IS_UNCONFIRMED, insert_receipts, lock_connector
 from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.queries import incidents
 from pillarbox.db.queries.event_rows import read_highest_id, read_partition_count
 from pillarbox.db.raw_sql import chunked, fetch
-from pillarbox.errors import SourceMissingError
+from pillarbox.errors import BrokerMisconfiguredError, SourceMissingError
 from pillarbox.ops.debezium.contents import find_differences, read_contents
 from pillarbox.support.text.logs import get_logger
 from pillarbox.support.text.wording import counted
@@ -69,13 +71,30 @@ class SkippedEvents:
     last_id: int
 
 
-def write_receipts(transactions: Transactions, reader: RecordReader) -> int:
-    """Replace the ready row of each event that is in Kafka with a receipt. Return the number of new receipts."""
+def write_receipts(transactions: Transactions, broker: ResolvedBroker, reader: RecordReader) -> int:
+    """Replace the ready row of each event that is in Kafka with a receipt. Return the number of new receipts.
+
+    The connector creates missing topics with the brokers' default settings. A topic that could lose its events gets no
+    receipts, and causes a BrokerMisconfiguredError (PB-170) after the other topics are done.
+    """
+    from pillarbox.ops.debezium.topics import require_usable_topics  # It needs Kafka's client.
+
     written = 0
-    for topic, records in _read_topics(reader, _iterate_unconfirmed(transactions)):
-        intact = transactions.read(partial(_drop_altered, topic=topic, records=records))
-        stored = [record.stored for record in intact]
-        written += transactions.write(partial(insert_receipts, topic=topic, records=stored))
+    refusal = None
+    for topic, batches in groupby(_read_topics(reader, _iterate_unconfirmed(transactions)), key=itemgetter(0)):
+        try:
+            require_usable_topics(broker, [topic], "Some events got no receipt, so they stay in the outbox")
+        except BrokerMisconfiguredError as error:
+            refusal = error
+            continue
+
+        for _, records in batches:
+            intact = transactions.read(partial(_drop_altered, topic=topic, records=records))
+            stored = [record.stored for record in intact]
+            written += transactions.write(partial(insert_receipts, topic=topic, records=stored))
+
+    if refusal:
+        raise refusal
     return written
 
 

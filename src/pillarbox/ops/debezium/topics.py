@@ -1,4 +1,4 @@
-"""Checks the outbox's Kafka topics for `pillarbox debezium register`, because the connector would accept any topic."""
+"""Checks the outbox's Kafka topics for `register` and `confirm`, because the connector would accept any topic."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ def list_topics_in_use(connection: Connection) -> list[str]:
     return sorted(name for (name,) in fetch(connection, _SELECT_DESTINATIONS) if is_kafka_topic(name))
 
 
-def require_usable_topics(broker: ResolvedBroker, names: Collection[str]) -> None:
-    """Raise BrokerMisconfiguredError (PB-170) if a relay would refuse one of the topics."""
+def require_usable_topics(broker: ResolvedBroker, names: Collection[str], consequence: str) -> None:
+    """Raise BrokerMisconfiguredError (PB-170), starting with ``consequence``, if a relay would refuse a topic."""
     url = parse_kafka_url(broker.url, timeout=_TIMEOUT, config=broker.options.get("config") or {})
     with closing(KafkaClients(url)) as clients:
         topics = TopicCache(clients)
@@ -47,6 +47,6 @@ def require_usable_topics(broker: ResolvedBroker, names: Collection[str]) -> Non
             if failure is not None:
                 error_class = BrokerUnavailableError if isinstance(failure, Unavailable) else BrokerMisconfiguredError
                 raise error_class(
-                    f"The connector was not registered: {failure.reason.rstrip('.')}.",
+                    f"{consequence}: {failure.reason.rstrip('.')}.",
                     fix=f"Run the command again when the topic {name!r} exists and is durable.",
                 )

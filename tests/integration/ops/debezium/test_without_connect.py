@@ -282,7 +282,7 @@ def test_on_mysql_a_record_that_differs_from_its_event_gets_no_receipt(
         for payload in (b"[]", b"{}"):
             produce(producer, topic, event_id, payload)
             assert producer.flush(60) == 0
-            receipts.append(write_receipts(tables, topic_reader))
+            receipts.append(write_receipts(tables, ResolvedBroker.of(kafka_url), topic_reader))
 
     with engine.connect() as connection:
         offset = connection.exec_driver_sql("SELECT broker_offset FROM pillarbox_receipt").scalar_one()
@@ -324,7 +324,7 @@ def test_only_events_that_are_in_kafka_get_a_receipt_and_the_others_stay_recover
             skipped,
             newest,
         ]
-        assert write_receipts(tables, topic_reader) == 2
+        assert write_receipts(tables, ResolvedBroker.of(kafka_url), topic_reader) == 2
         assert list_unconfirmed(tables, highest_id=3) == {2}
         assert tables.write(partial(record_skipped, row_ids={1, 2})) == SkippedEvents(1, 2, 2)
         assert column("SELECT broker_offset FROM pillarbox_receipt ORDER BY id") == [0, 2]
@@ -335,9 +335,28 @@ def test_only_events_that_are_in_kafka_get_a_receipt_and_the_others_stay_recover
         assert causes() == ["debezium-skipped"]
 
         publish(topic, skipped, newest)
-        assert write_receipts(tables, topic_reader) == 2
+        assert write_receipts(tables, ResolvedBroker.of(kafka_url), topic_reader) == 2
         assert tables.write(partial(record_skipped, row_ids={2})) is None
         assert (causes(), column("SELECT id FROM pillarbox_ready")) == ([], [])
+
+
+def test_a_topic_that_could_lose_its_events_gets_no_receipts_unless_the_risk_is_accepted(
+    engine: Engine, kafka_url: str, make_topic: MakeTopic
+) -> None:
+    topics = [make_topic(1), make_topic(1, min_insync_replicas="1"), make_topic(1)]
+    tables = Transactions(engine)
+    producer = Producer({"bootstrap.servers": bootstrap_of(kafka_url)})
+    switch_to_debezium(engine)
+    for topic in topics:
+        produce(producer, topic, add_event(engine, topic))
+    assert producer.flush(60) == 0
+
+    with closing(KafkaTopicReader(kafka_url, timeout=60)) as topic_reader:
+        with pytest.raises(BrokerMisconfiguredError, match=f"no receipt.*{topics[1]}.*min.insync.replicas=2"):
+            write_receipts(tables, ResolvedBroker.of(kafka_url), topic_reader)
+        assert list_unconfirmed(tables, highest_id=3) == {2}
+
+        assert write_receipts(tables, ResolvedBroker.of(f"{kafka_url}?durable=no"), topic_reader) == 1
 
 
 def test_config_masks_secrets_and_reports_invalid_input(engine: Engine, database_url: str, inline: Inline) -> None:
