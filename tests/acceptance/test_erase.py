@@ -73,7 +73,7 @@ def test_no_error_text_outlives_the_erasure_of_a_pruned_event(inline: Inline, da
     fail_an_effect(shop, kept, BOB)
     with_bob = set(tables_with(database_url, BOB))
 
-    assert inline.run("erase", "user", "7", "--yes", env=shop.env).code == 0
+    assert inline.run("erase", "user", "7", "--yes", "--include-unknown", env=shop.env).code == 0
 
     assert [*tables_with(database_url, ANN)] == []
     assert set(tables_with(database_url, BOB)) == with_bob >= {"pillarbox_inbox_effect", "pillarbox_inbox_parked"}
@@ -93,7 +93,7 @@ def test_the_results_of_effects_are_erased_after_their_event_was_pruned(inline: 
     look_up(shop, "pruned-1", ANN)
     look_up(shop, "pruned-2", BOB, user=8)
 
-    assert inline.run("erase", "user", "7", "--yes", "--json", env=shop.env).json["effects"] == 1
+    assert inline.run("erase", "user", "7", "--yes", "--include-unknown", "--json", env=shop.env).json["effects"] == 1
 
     assert [*tables_with(database_url, ANN)] == []
     assert [*tables_with(database_url, BOB)] == ["pillarbox_inbox_effect"]
@@ -155,6 +155,24 @@ def test_a_message_of_an_unknown_outbox_is_reported_and_erased_only_on_request(i
     assert ([*tables_with(log, ANN)], [*tables_with(log, BOB)]) == ([], ["pillarbox_broker_message"])
     assert inline.run("erase", "user", "7", "--yes", "--include-unknown", env=acme.env).code == 0
     assert [*tables_with(log, BOB)] == []
+
+
+def test_a_service_that_no_setting_names_keeps_its_message_dead_letter_and_effect(inline: Inline) -> None:
+    acme, _, database = create_tenants(inline, "acme.db")
+    own_id, foreign_id = publish(acme, ANN), "from-the-forum"
+    for event_id, address in ((own_id, ANN), (foreign_id, BOB)):
+        park(acme, event_id, address)
+    look_up(acme, own_id, ANN)
+    look_up(acme, "also-from-the-forum", BOB)
+    with_bob = {"pillarbox_broker_message", "pillarbox_inbox_parked", "pillarbox_inbox_effect"}
+
+    for options in (["--dry-run"], ["--yes"]):
+        result = inline.run("erase", "user", "7", *options, "--json", env=acme.env)
+        assert (result.code, *map(result.json.get, ("events", "parked", "effects", "unknown"))) == (1, 2, 1, 1, 3)
+
+    assert ([*tables_with(database, ANN)], {*tables_with(database, BOB)}) == ([], with_bob)
+    assert inline.run("erase", "user", "7", "--yes", "--include-unknown", env=acme.env).code == 0
+    assert [*tables_with(database, BOB)] == []
 
 
 def test_another_tenant_keeps_its_dead_letter_in_a_shared_inbox(inline: Inline, sqlite_url: str) -> None:
