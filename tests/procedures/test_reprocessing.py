@@ -4,7 +4,7 @@ import re
 import shlex
 import subprocess
 import sys
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from threading import Event as Flag
 from typing import Any
 
@@ -12,7 +12,7 @@ import pytest
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
-from pillarbox import Event, Inbox, Outbox
+from pillarbox import Event, FailurePolicy, Inbox, Outbox
 from pillarbox.effects import SAME_KEY, Effects
 from services.waiting import wait_until
 from tests.support.brokers.retention import delete_stored_messages
@@ -298,3 +298,87 @@ def test_a_killed_command_can_be_repeated(workload: Workload, after: str) -> Non
     assert (repeated["events"], repeated["paused"]) == (10 if after == "parking" else 0, False)
     handle_rounds(workload, 1)
     workload.assert_applied_once_in_order(workload.stock)
+
+
+def age_inbox_records(workload: Workload, days: int) -> None:
+    workload.inbox.execute(f"UPDATE pillarbox_inbox_event SET applied_at = applied_at - INTERVAL '{days}' DAY")
+
+
+@runs_on("database", "mysql+database", in_ci="database")
+@pytest.mark.parametrize("pruner", ["consumer", "command", "command for one"])
+def test_a_period_whose_records_were_pruned_is_refused_in_the_preview(workload: Workload, pruner: str) -> None:
+    stock = workload.stock
+    handle_rounds(workload, 1)
+    prune_outbox(workload)
+    age_inbox_records(workload, 33)
+    assert reprocess(workload, "--dry-run", since="45d").code == 0  # The records are old, but complete.
+
+    if pruner == "consumer":
+        workload.inbox.execute("DELETE FROM pillarbox_inbox_pruning")  # This makes its next scan due.
+    else:
+        selection = ["--consumer", stock.name] if pruner == "command for one" else []
+        assert workload.run("prune", "--part", "inbox", *selection).code == 0
+    handle_rounds(workload, 1)
+    assert len(workload.inbox.execute("SELECT 1 FROM pillarbox_inbox_event")) == len(KEYS)
+
+    refused = reprocess(workload, "--dry-run", since="45d")
+    refused.assert_stderr("PB-136", "pruned")
+    (earliest,) = re.findall(r"--since\s+(\S+)", refused.err)
+    assert timedelta(days=28) < datetime.now(UTC) - datetime.fromisoformat(f"{earliest}Z") < timedelta(days=30)
+    assert reprocess(workload, "--json", since=earliest).json["events"] == len(KEYS)
+
+    workload.work(workload.mail)  # Only a command for all consumers may have pruned this one.
+    other = workload.run("reprocess", workload.mail.name, "--since", "45d", "--dry-run")
+    assert ("PB-136" in other.err) == (pruner == "command")
+
+
+def add_user_event(workload: Workload, user: str) -> None:
+    numbers = workload.added.setdefault(user, [])
+    numbers.append(len(numbers))
+    event = Event({"number": numbers[-1]}, type="order.changed", key=user, aggregate=("user", user))
+    with workload.outbox.engine.begin() as connection:
+        Outbox().add(connection, event, workload.topic)
+
+
+@runs_on("redis", "kafka", in_ci="redis")
+@pytest.mark.parametrize("has_own_inbox", [False, True], ids=["one database", "two databases"])
+def test_an_erased_aggregates_pruned_events_do_not_run(workload: Workload, has_own_inbox: bool) -> None:
+    stock = workload.stock
+    if has_own_inbox:
+        workload.inbox = workload.create_database().create_tables()
+    add_user_event(workload, "ann")
+    add_user_event(workload, "bob")
+    workload.work(stock)
+    prune_outbox(workload)
+    assert workload.run("erase", "user", "ann", "--yes", *workload.inbox_option).code == 0
+    add_user_event(workload, "ann")  # An event after the erasure, such as user.deleted, must still run.
+    workload.work(stock)
+    prune_outbox(workload)
+    undo_writes(workload)
+
+    result = workload.run("reprocess", stock.name, "--since", "1h", "--yes", "--database", workload.inbox.url)
+
+    assert (result.code, "1 event of erased aggregates" in result.err) == (0, True)
+    workload.work(stock)
+    assert workload.read_ledger(stock) == {"ann": [1], "bob": [0]}
+
+
+@runs_on("redis", in_ci="redis")
+def test_the_erasure_of_another_services_namesake_leaves_out_no_event(workload: Workload) -> None:
+    add_user_event(workload, "7")
+    workload.work(workload.stock)
+    shop = workload.create_database().create_tables()
+    assert workload.run("erase", "user", "7", "--yes", "--database", shop.url, "--inbox", workload.inbox.url).code == 0
+
+    assert reprocess(workload, "--json").json["events"] == 1
+
+
+@runs_on("database", in_ci="database")
+@pytest.mark.parametrize(("setting", "limit"), [("max_parked", 5), ("max_parked_bytes", 1000), ("max_parked", 6)])
+def test_the_preview_warns_if_the_consumer_would_reach_its_limit(workload: Workload, setting: str, limit: int) -> None:
+    workload.stock.failures = FailurePolicy(**{setting: limit})
+    handle_rounds(workload, 1)
+
+    preview = reprocess(workload, "--dry-run")
+
+    assert (preview.code, "Discard nothing" in " ".join(preview.err.split())) == (0, limit != 6)

@@ -43,9 +43,9 @@ def reprocess(
     Each key's events run in their original order, followed by its newer events. The application, the relays and the
     consumer can keep running, and no other consumer gets the events again. Discarded and erased events do not run.
 
-    The events are read from the broker, or else from the outbox. If neither has them all, nothing is changed. The
-    consumer is paused while they are queued. If you had paused it, it stays paused. You can repeat an interrupted
-    command. `pillarbox runbook reprocess` says what the handlers repeat.
+    The events are read from the broker, or else from the outbox. If neither has them all, or if inbox records of the
+    period were pruned, nothing is changed. The consumer is paused while they are queued. If you had paused it, it stays
+    paused. You can repeat an interrupted command. `pillarbox runbook reprocess` says what the handlers repeat.
     """
     from pillarbox.ops.repair.reprocess import Reprocessing
     from pillarbox.ops.search.wiring import open_systems
@@ -82,7 +82,8 @@ def _report(period: Reprocessing, dry_run: bool) -> Result:
         "since": period.since,
         "events": count,
         "event_types": dict(preview.events),
-        "left_out": preview.left_out,
+        "left_out": preview.left_out + preview.of_erased_aggregates,
+        "reaches_max_parked": preview.reaches_limit,
         "read_from": preview.read_from,
         "added_events": dict(preview.added_events),
         "stored_effects": dict(preview.stored_effects),
@@ -108,6 +109,16 @@ def _render_preview(period: Reprocessing) -> Iterator[str]:
     lines = {"events": f"{_list_counts(preview.events)}, read from the {preview.read_from}"}
     if preview.left_out:
         lines["left out"] = f"{counted(preview.left_out, 'event')} that an operator has discarded or erased"
+    if preview.of_erased_aggregates:
+        lines["erased"] = (
+            f"Also left out: {counted(preview.of_erased_aggregates, 'event')} of erased aggregates, which no given"
+            " outbox has. If another service has aggregates with the same IDs, list its database under [outboxes]."
+        )
+    if preview.reaches_limit:
+        lines["max_parked"] = (
+            "The consumer will reach max_parked or max_parked_bytes. It then fetches no new event, and its status is"
+            " critical, until enough of these events have run. Discard nothing: wait, or raise the limit first."
+        )
 
     lines["follow-ups"] = "The handlers add their events and tasks again, with new IDs, so other consumers repeat work."
     if preview.added_events:
