@@ -2,7 +2,7 @@
 
 import pytest
 
-from pillarbox.ops.queries.error_kinds import error_kind
+from pillarbox.support.text.error_kinds import error_kind
 
 
 @pytest.mark.parametrize(
