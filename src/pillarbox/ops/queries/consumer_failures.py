@@ -108,7 +108,15 @@ def iter_failed_rows(
         yield from (row for row in read_rows(connection, consumer, selection) if row.state in FAILED_STATES)
     elif not selection.without_event:
         for state in selection.states:
-            yield from _iter_filtered(connection, consumer, state, _filter_conditions(selection))
+            rows = _iter_filtered(connection, consumer, state, _filter_conditions(selection))
+            yield from (row for row in rows if selection.matches_word(row.error))
+
+
+def read_held_behind(connection: Connection, failure: ConsumerFailureRow) -> list[ConsumerFailureRow]:
+    """Return the events that wait in the hold of a failure."""
+    in_hold = _parked.key_hash == failure.key_hash, _parked.consumer == failure.consumer
+    rows = connection.execute(with_index(_SELECT_ROWS, inbox_parked).where(*in_hold)).all()
+    return _to_sorted_rows([row for row in rows if row.state == "HELD"])
 
 
 def search(connection: Connection, criteria: EventFilter, limit: int, consumer: str | None) -> list[ConsumerFailureRow]:

@@ -1,19 +1,20 @@
 """Replay, discard or release the failures of the relay, or of one consumer.
 
 An action has two steps. `take_snapshot` records which failures match, so that the operator can confirm them. `apply`
-then changes exactly those. Events that fail after the snapshot are left out.
+then changes exactly those. Events that fail after the snapshot, or with another error, are left out.
 """
 
 from __future__ import annotations
 
 import time
+import zlib
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import partial
 from itertools import islice
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple, TypeVar
 
 from sqlalchemy import Connection
 
@@ -32,12 +33,14 @@ from pillarbox.ops.queries.consumer_failures import ConsumerFailureRow
 from pillarbox.ops.queries.failure_groups import FailureSummary, Grouper, Selection, from_outbox_row, from_parked_row
 from pillarbox.ops.queries.failures import Owner, RelayOwner
 from pillarbox.ops.queries.retention import count_old_events
-from pillarbox.ops.repair.outcomes import Changes, explain_in_consumer, explain_in_relay
+from pillarbox.ops.repair.outcomes import CHANGED, RUNNING, Changes, explain_in_consumer, explain_in_relay
 from pillarbox.support.process.clock import Clock, SystemClock
 
 Action = Literal["replay", "discard", "release"]
 """A replay gives a dead letter a new set of attempts, and makes a retry due now. A discard ends all attempts. A release
 lets the later events of a key overtake its dead letter."""
+
+Row = TypeVar("Row", FailureRow, ConsumerFailureRow)
 
 BATCH_SIZE: Final = 200
 """The maximum number of failures changed in one transaction."""
@@ -59,10 +62,11 @@ class Unfinished(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class RelayFailureSnapshot:
-    """A fixed set of the relay's failures, stored compactly (11 bytes each). It supports `len` and slicing.
+    """A fixed set of the relay's failures, stored compactly (15 bytes each). It supports `len` and slicing.
 
     Attributes:
-        was_dead: For each failure, 1 if it was a dead letter, and 0 if it was being retried.
+        was_dead: For each failure, 1 if it was a dead letter, and 0 if it was being retried or held.
+        checksums: For each failure, the checksum of its error.
         last_failed_at: The time of the latest failure in the set. To continue an interrupted action, even in another
             process, pass this time to `take_snapshot`. The new snapshot then excludes later failures.
         possibly_delivered: The number of events that the broker may have received, because it did not respond to
@@ -73,6 +77,7 @@ class RelayFailureSnapshot:
     row_ids: Sequence[int] = field(repr=False)
     destination_nos: Sequence[int] = field(repr=False)
     was_dead: Sequence[int] = field(repr=False)
+    checksums: Sequence[int] = field(repr=False)
     last_failed_at: datetime | None
     possibly_delivered: int = 0
     old_events: int = 0
@@ -82,6 +87,7 @@ class RelayFailureSnapshot:
         row_ids = array("q")
         destination_nos = array("h")
         was_dead = array("b")
+        checksums = array("I")
         remaining = iter(rows)
         last_failed_at = None
         possibly_delivered = 0
@@ -91,6 +97,7 @@ class RelayFailureSnapshot:
             row_ids.extend(row.id for row in page)
             destination_nos.extend(row.destination_no for row in page)
             was_dead.extend(row.state == "DEAD" for row in page)
+            checksums.extend(map(_checksum, page))
             latest = aware(max(row.error_at for row in page))
             last_failed_at = max(latest, last_failed_at or latest)
             possibly_delivered += relay_failures.count_possibly_delivered(connection, page)
@@ -100,6 +107,7 @@ class RelayFailureSnapshot:
             row_ids=row_ids,
             destination_nos=destination_nos,
             was_dead=was_dead,
+            checksums=checksums,
             last_failed_at=last_failed_at,
             possibly_delivered=possibly_delivered,
             old_events=old_events,
@@ -110,19 +118,32 @@ class RelayFailureSnapshot:
 
     def __getitem__(self, part: slice) -> RelayFailureSnapshot:
         return replace(
-            self, row_ids=self.row_ids[part], destination_nos=self.destination_nos[part], was_dead=self.was_dead[part]
+            self,
+            row_ids=self.row_ids[part],
+            destination_nos=self.destination_nos[part],
+            was_dead=self.was_dead[part],
+            checksums=self.checksums[part],
         )
 
     def apply(self, connection: Connection, action: Action, by: str, reason: str) -> Changes:
         """Change the rows that are still the same failure."""
-        delivery_ids = zip(self.row_ids, self.destination_nos, strict=True)
-        was_dead = dict(zip(delivery_ids, self.was_dead, strict=True))
+        delivery_ids = list(zip(self.row_ids, self.destination_nos, strict=True))
+        recorded = dict(zip(delivery_ids, zip(self.was_dead, self.checksums, strict=True), strict=True))
         rows = []
+        states = {}
         for row in relay_failures.read_by_row_ids(connection, self.row_ids):
             delivery_id = (row.id, row.destination_no)
-            if delivery_id in was_dead and _is_same_failure(row, was_dead[delivery_id], self.last_failed_at):
+            if delivery_id not in recorded:
+                continue
+
+            was_dead, checksum = recorded[delivery_id]
+            if _checksum(row) != checksum:
+                states[delivery_id] = CHANGED
+            elif _is_same_failure(row, was_dead, self.last_failed_at):
                 rows.append(row)
 
+        # This comes first, because discarding a failure makes its hold due.
+        held_in_flight = repair_sql.find_being_drained(connection, [row for row in rows if row.state == "HELD"])
         changes = {
             "replay": repair_sql.replay_rows,
             "discard": repair_sql.discard_rows,
@@ -131,8 +152,9 @@ class RelayFailureSnapshot:
         changed = changes[action](connection, rows, by=by, reason=reason)
 
         changed_ids = {(row.id, row.destination_no) for row in changed}
-        skipped = explain_in_relay(connection, [key for key in was_dead if key not in changed_ids])
+        skipped = explain_in_relay(connection, [key for key in delivery_ids if key not in changed_ids], states)
         in_flight = repair_sql.find_being_retried(connection, changed) if action == "discard" else []
+        in_flight += [row for row in held_in_flight if (row.id, row.destination_no) in changed_ids]
         return Changes(len(changed), skipped, [row.name for row in in_flight])
 
     def read_first(self, connection: Connection, replayed_at: datetime) -> Unfinished | None:
@@ -153,34 +175,44 @@ class ConsumerSnapshot:
     consumer: str
     event_ids: Sequence[str] = field(repr=False)
     was_dead: Sequence[int] = field(repr=False)
+    checksums: Sequence[int] = field(repr=False)
     last_failed_at: datetime | None
     possibly_delivered: int = 0  # The inbox prevents duplicates.
     old_events: int = 0  # The records and effects of a parked event are never pruned.
 
     @classmethod
     def of(cls, consumer: str, rows: Iterable[ConsumerFailureRow]) -> ConsumerSnapshot:
-        failures = {row.event_id: (row.state == "DEAD", row.error_at) for row in rows}
-        last_failed_at = max((at for _, at in failures.values() if at), default=None)
-        was_dead = [int(is_dead) for is_dead, _ in failures.values()]
-        return cls(consumer, event_ids=list(failures), was_dead=was_dead, last_failed_at=last_failed_at)
+        failures = {row.event_id: (row.state == "DEAD", _checksum(row), row.error_at) for row in rows}
+        return cls(
+            consumer,
+            event_ids=list(failures),
+            was_dead=[int(is_dead) for is_dead, _, _ in failures.values()],
+            checksums=[checksum for _, checksum, _ in failures.values()],
+            last_failed_at=max((at for _, _, at in failures.values() if at), default=None),
+        )
 
     def __len__(self) -> int:
         return len(self.event_ids)
 
     def __getitem__(self, part: slice) -> ConsumerSnapshot:
-        return replace(self, event_ids=self.event_ids[part], was_dead=self.was_dead[part])
+        return replace(
+            self, event_ids=self.event_ids[part], was_dead=self.was_dead[part], checksums=self.checksums[part]
+        )
 
     def apply(self, connection: Connection, action: Action, by: str, reason: str) -> Changes:
         """Change the events that are still the same failure, unless their handlers may be running."""
         was_dead = dict(zip(self.event_ids, self.was_dead, strict=True))
+        checksums = dict(zip(self.event_ids, self.checksums, strict=True))
         rows = consumer_failures.lock_rows(connection, self.consumer, self.event_ids)
-        retries = [row for row in rows if row.state == "RETRY"]
-        claimed = operator_actions.find_claimed(connection, self.consumer, {row.key_hash for row in retries})
-        running = {row.event_id for row in retries if row.key_hash in claimed}
+        may_run = [row for row in rows if row.state != "DEAD"]
+        claimed = operator_actions.find_claimed(connection, self.consumer, {row.key_hash for row in may_run})
+        skipped = {row.event_id: CHANGED for row in rows if _checksum(row) != checksums[row.event_id]}
+        skipped |= {row.event_id: RUNNING for row in may_run if row.key_hash in claimed}
 
+        rows = [row for row in rows if row.event_id not in skipped]
         rows = [row for row in rows if _is_same_failure(row, was_dead[row.event_id], self.last_failed_at)]
         dead = [row.event_id for row in rows if row.state == "DEAD"]
-        retrying = [row.event_id for row in rows if row.state == "RETRY" and row.event_id not in running]
+        retrying = [row.event_id for row in rows if row.state == "RETRY"]
 
         act = partial(operator_actions.act, connection, self.consumer, by=operator_actions.Operator(by, reason))
         if action == "replay":
@@ -188,10 +220,10 @@ class ConsumerSnapshot:
         elif action == "release":
             changed = set(act([row.event_id for row in rows if row.key_hash < UNORDERED], "release"))
         else:
-            changed = set(act(dead + retrying, "discard"))
+            changed = set(act([row.event_id for row in rows], "discard"))
 
         unchanged = [event_id for event_id in self.event_ids if event_id not in changed]
-        return Changes(len(changed), explain_in_consumer(connection, self.consumer, unchanged, running), [])
+        return Changes(len(changed), explain_in_consumer(connection, self.consumer, unchanged, skipped), [])
 
     def read_first(self, connection: Connection, replayed_at: datetime) -> Unfinished | None:
         event_id = self.event_ids[0]
@@ -218,6 +250,10 @@ class ConsumerSnapshot:
 FailureSnapshot = RelayFailureSnapshot | ConsumerSnapshot
 
 
+def _checksum(row: FailureRow | ConsumerFailureRow) -> int:
+    return zlib.crc32(row.error.encode())
+
+
 def _is_same_failure(row: FailureRow | ConsumerFailureRow, was_dead: int, last_failed_at: datetime | None) -> bool:
     """Return True if the row is still the failure that the snapshot has recorded.
 
@@ -236,14 +272,16 @@ def take_snapshot(
     *,
     dead_by: datetime | None = None,
     only: Callable[[FailureSummary], bool] | None = None,
+    with_held: bool = False,
 ) -> tuple[FailureSnapshot, Grouper]:
     """Record the owner's selected failures, and group them by error.
 
     With `dead_by`, include only the events that had become dead letters by that time. With `only`, include only the
-    failures for which that function returns True.
+    failures for which that function returns True. `with_held` adds the events that are held behind the failures.
+    They come first, so that a discard does not let them run.
     """
     return owner.transactions.read(
-        partial(_read_snapshot, owner=owner, selection=selection, dead_by=dead_by, only=only)
+        partial(_read_snapshot, owner=owner, selection=selection, dead_by=dead_by, only=only, with_held=with_held)
     )
 
 
@@ -253,6 +291,7 @@ def _read_snapshot(
     selection: Selection,
     dead_by: datetime | None,
     only: Callable[[FailureSummary], bool] | None,
+    with_held: bool,
 ) -> tuple[FailureSnapshot, Grouper]:
     grouper = Grouper()
 
@@ -269,10 +308,20 @@ def _read_snapshot(
 
     if isinstance(owner, RelayOwner):
         rows = relay_failures.iter_failed_rows(connection, selection)
+        if with_held:
+            rows = _prepend_held(rows, partial(relay_failures.read_held_behind, connection))
         return RelayFailureSnapshot.of(connection, filter(accept, rows)), grouper
 
     parked_rows = consumer_failures.iter_failed_rows(connection, owner.name, selection)
+    if with_held:
+        parked_rows = _prepend_held(parked_rows, partial(consumer_failures.read_held_behind, connection))
     return ConsumerSnapshot.of(owner.name, filter(accept, parked_rows)), grouper
+
+
+def _prepend_held(rows: Iterable[Row], read_held: Callable[[Row], list[Row]]) -> Iterator[Row]:
+    failures = list(rows)
+    held = [row for failure in failures for row in read_held(failure)]
+    return iter(dict.fromkeys(held + failures))  # Several failures can have the same key.
 
 
 def apply(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
@@ -15,12 +15,16 @@ from pillarbox.ops.queries import consumer_failures, consumer_states
 RUNNING: Final = "RUNNING"
 """The state of a retry that a consumer's process has claimed."""
 
+CHANGED: Final = "CHANGED"
+"""The state of an event that has failed with another error since the preview."""
+
 _GONE: Final = "GONE"
 _DESCRIPTIONS: Final = {
     **{state: f"it is now {name}" for state, name in STATE_NAMES.items()},
     "DEAD": "it is a dead letter",
     "ORPHAN": "it is an orphan",
     RUNNING: "its handler may be running",
+    CHANGED: "its error has changed since the preview",
     _GONE: "it was dropped, pruned, or replayed under its real ID",
 }
 
@@ -30,7 +34,7 @@ class Skipped(NamedTuple):
 
     Attributes:
         consumer: The consumer in which it had failed, or None for the relay.
-        state: Its state now: a key of `STATE_NAMES`, "RUNNING", or "GONE" if nothing is stored about it.
+        state: Its state now: a key of `STATE_NAMES`, "RUNNING", "CHANGED", or "GONE" if nothing is stored about it.
     """
 
     event_id: str
@@ -54,28 +58,30 @@ class Changes(NamedTuple):
     in_flight: Sequence[str] = ()
 
 
-def explain_in_relay(connection: Connection, delivery_ids: Collection[tuple[int, int]]) -> list[Skipped]:
-    """Return the state of each delivery, given as a row ID and a destination number."""
+def explain_in_relay(
+    connection: Connection, delivery_ids: Collection[tuple[int, int]], states: Mapping[tuple[int, int], str]
+) -> list[Skipped]:
+    """Return the state of each delivery, given as a row ID and a destination number. `states` take precedence."""
     if not delivery_ids:
         return []
 
     events = get_by_row_ids(connection, sorted({row_id for row_id, _ in delivery_ids}))
-    found = {
-        (delivery.event.id, delivery.destination_no): Skipped(delivery.event.event_id, None, delivery.state)
-        for delivery in read_deliveries(connection, events)
-    }
+    found = {}
+    for delivery in read_deliveries(connection, events):
+        key = (delivery.event.id, delivery.destination_no)
+        found[key] = Skipped(delivery.event.event_id, None, states.get(key, delivery.state))
     return [found.get(key) or Skipped(f"row:{key[0]}", None, _GONE) for key in delivery_ids]
 
 
 def explain_in_consumer(
-    connection: Connection, consumer: str, event_ids: Sequence[str], running: Collection[str]
+    connection: Connection, consumer: str, event_ids: Sequence[str], overrides: Mapping[str, str]
 ) -> list[Skipped]:
-    """Return the state of each event in this consumer."""
+    """Return the state of each event in this consumer. `overrides` take precedence over the stored states."""
     if not event_ids:
         return []
 
     known = consumer_states.read_consumer_states(connection, event_ids)
     states = {state.event_id: state.code for state in known if state.consumer == consumer}
     states |= {row.event_id: row.state for row in consumer_failures.read_rows(connection, consumer, event_ids)}
-    states |= dict.fromkeys(running, RUNNING)
+    states |= overrides
     return [Skipped(event_id, consumer, states.get(event_id, _GONE)) for event_id in event_ids]

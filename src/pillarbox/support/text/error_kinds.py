@@ -1,9 +1,15 @@
-"""Decide which error texts describe the same error."""
+"""Decide which error texts describe the same error.
+
+Nothing in a text says whether a number is a status code or an ID. So no number separates groups, and each group shows
+the words that several of its errors share. A code repeats, and an ID usually does not.
+"""
 
 from __future__ import annotations
 
 import re
 from typing import Final
+
+from pillarbox.support.text.masking import error_class
 
 _SQL_DETAILS: Final = re.compile(r" (?:\[SQL: |LINE \d+: |DETAIL: +(?:Key \(|Failing row |Process \d)|CONTEXT: )")
 """The start of the statement, the parameters or the row that SQLAlchemy and PostgreSQL append to an error."""
@@ -24,32 +30,33 @@ _SQL_VALUE: Final = re.compile(
 )
 """A parameter that the database quotes in its own message."""
 
-_CODE_OR_NUMBER: Final = re.compile(
-    r"""
-    [0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}  # A UUID
-    | (?P<code>
-        (?i:(?:status|code|errno|state|(?<![a-z])(?:err|error|http(?:/[\d.]{1,3})?|exit|signal)))
-            [\W_]{0,4}\d\w*+  # status=410, [Errno 111], SQLSTATE 42P01
-        | \b(?i:answered|responded|replied|returned|received|said|gave|got|with|was|response)
-            \W{1,3}[1-5]\d\d\b(?![,.]\d)  # answered 410
-        | (?<=[:>]\ )(?<!KeyError:\ )[45]\d\d\b(?![,.]\d)  # WarehouseError: 410
-        | (?<=[(\[])(?:[45]\d\d\b|\d{4,5}(?=,\ ['"]|\]))  # (410), (1062, "Duplicate entry")
-        | \b[45]\d\d(?=\ [A-Z])  # 410 Gone
-        | \b(?:PB-|ORA-|E)\d++\b  # PB-012, E1042
-        | ^[A-Za-z_][\w.]*+(?=:|$)  # The exception's class, such as Http404
-    )
-    | \d[\d,.]*+
-    """,
-    re.VERBOSE,
-)
+_MAY_VARY: Final = re.compile(r"[\d@]|[a-z][A-Z](?![a-z]{2})")
+"""A sign of a number, an address or a random ID. Such an ID may have no digit, but its capitals begin no syllables."""
+
+_WORD: Final = re.compile(r"\w+(?:(?:[.@-]|:(?=\d\d\b))\w+)*")  # A UUID, a version or a time is one word.
+_MAX_KIND_WORDS: Final = 100  # A long error is cut before it is stored, at a place that depends on its IDs.
 
 
 def error_kind(error: str) -> str:
-    """Return the text of an error without its SQL parameters, IDs and numbers. Statuses and error codes remain.
+    """Return the class and the text of an error, without its SQL parameters and the words that may be numbers or IDs.
 
-    >>> error_kind("RuntimeError: the warehouse answered 410 for order 7")
-    'RuntimeError: the warehouse answered 410 for order #'
+    >>> error_kind("Http404: the warehouse answered 410 for order 7 (request=a8Kf3)")
+    'Http404: the warehouse answered for order'
     """
-    message = _SQL_DETAILS.split(error, maxsplit=1)[0]
-    message = _SQL_VALUE.sub(r"\g<before>#", message)
-    return _CODE_OR_NUMBER.sub(lambda match: match["code"] or "#", message)
+    message = _SQL_VALUE.sub(r"\g<before>", _remove_sql_details(error))
+    name = error_class(message).partition(":")[0]
+    words = [word for word in message.removeprefix(name).split() if not _MAY_VARY.search(word)]
+    return name + " ".join(words[:_MAX_KIND_WORDS])
+
+
+def error_words(error: str) -> set[str]:
+    """Return the words of an error, without its SQL statement. Punctuation separates words.
+
+    >>> sorted(error_words('{"status":503,"id":"a8-f3"}'))
+    ['503', 'a8-f3', 'id', 'status']
+    """
+    return set(_WORD.findall(_remove_sql_details(error)))
+
+
+def _remove_sql_details(error: str) -> str:
+    return _SQL_DETAILS.split(error, maxsplit=1)[0]

@@ -17,8 +17,10 @@ from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
 from pillarbox import ForeignMessage, ParsedMessage, Received
+from pillarbox.core.relay.repair.failures import FailureFilter
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.ops.repair.actions import ConsumerSnapshot, replay_first
+from pillarbox.ops.queries.failures import ConsumerOwner
+from pillarbox.ops.repair.actions import replay_first, take_snapshot
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, write_effect
 from services import connect, maven
 from services.access import bootstrap_of
@@ -204,7 +206,7 @@ def test_a_canary_is_followed_to_the_id_that_the_parser_finds(harness: ConsumerH
     send_alarms(broker, harness.source, [5])
     consume(harness, consumer := harness.recording_consumer(), 1)
     consumer.message_parser(lambda _: ParsedMessage(id=5, type=TYPE, payload={"wrong": True}))
-    snapshot = ConsumerSnapshot(consumer.name, [harness.dead_letters(consumer)[0].event_id], [1], None)
+    snapshot, _ = take_snapshot(ConsumerOwner(Transactions(harness.database), consumer.name), FailureFilter())
     with consumer.start():
         _, canary = replay_first(Transactions(harness.database), snapshot, WAIT, by="ann", reason="")
     assert canary is not None

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ast
 import logging
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import make_dataclass
@@ -23,6 +25,8 @@ from pillarbox.db.migrations.install import install
 from pillarbox.db.schema import inbox_consumer, inbox_event_type, inbox_hold
 from pillarbox.errors import UnknownEventTypeError
 from pillarbox.events.message import Message
+from pillarbox.ops.status.monitor import Monitor
+from pillarbox.support.text.commands import adapt_commands
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing, write_effect
 from services.access import unique
 from services.waiting import wait_until
@@ -211,6 +215,44 @@ def test_a_replay_after_a_late_fix_keeps_the_order_of_the_key(
         wait_until(lambda: not harness.parked(fixed))
     assert harness.notes() == notes
     assert "replay the dead letters" in error
+
+
+def test_dead_letters_of_unknown_types_log_one_line_for_each_type(
+    harness: ConsumerHarness, caplog: pytest.LogCaptureFixture
+) -> None:
+    consumer = harness.recording_consumer(unknown_type_wait=0, keep_order=False)
+    harness.send(*(harness.message(n, event_type=f"new.type{n % 2}") for n in range(20)))
+    with consumer.start() as running:
+        harness.wait_until_finished(running, consumer, 20)
+
+    assert len(harness.dead_letters(consumer)) == 20
+    assert [sum(f"new.type{n}" in message for message in caplog.messages) for n in range(2)] == [1, 1]
+
+
+@pytest.mark.parametrize(
+    ("unknown", "needed"),
+    [
+        ("https://partner.example/events/invoice.sent", "https://partner.example/events/invoice.paid"),
+        ("order.*", "order.refunded"),
+        ("\"?a=b' , print(42))#", "order.refunded"),
+        ("two  `pillarbox status` [spaces]*", "two `pillarbox status` [spaces]*"),
+    ],
+)
+def test_each_suggested_ignore_line_matches_only_its_type(
+    harness: ConsumerHarness, caplog: pytest.LogCaptureFixture, unknown: str, needed: str
+) -> None:
+    consume(harness, harness.message(1, event_type=unknown))
+    finding = next(each for each in Monitor(harness.database).status().findings if each.cause == "consumer-retries")
+
+    for text in (*finding.evidence, adapt_commands(finding.advice), caplog.text):
+        line = re.findall(r"(consumer\.ignore\(.+\))(?:\. That|` discards)", text)[0]
+        consumer = harness.recording_consumer("stock")
+        consumer.ignore(*map(ast.literal_eval, ast.parse(line, mode="eval").body.args))
+
+        handlers = runtime_of(consumer).handlers
+        assert handlers.ignores(unknown, had_handler=False)
+        assert handlers.ignores(unknown, had_handler=True)
+        assert not handlers.ignores(needed, had_handler=False)
 
 
 def test_a_dead_letter_holds_no_key_without_keep_order(harness: ConsumerHarness, paid: str) -> None:

@@ -3,6 +3,7 @@
 import re
 from uuid import uuid4
 
+import pytest
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
@@ -13,7 +14,7 @@ from tests.support.cli.shop import parked_event
 from tests.support.ops.dashboard import DashboardHarness, on_servers
 from tests.support.ops.failing_consumers import NO_RETRY
 
-GONE, UNAVAILABLE = (f"RuntimeError: the warehouse answered {status}" for status in (410, 503))
+GONE, UNAVAILABLE = (f"RuntimeError: the warehouse answered {status}" for status in ("410 Gone", "503 Unavailable"))
 
 
 def park(dashboard: DashboardHarness, *errors: str) -> None:
@@ -29,6 +30,77 @@ def test_discarding_one_status_leaves_the_events_with_another(dashboard: Dashboa
     form.send(number="7")
 
     assert dashboard.shop.rows("SELECT error FROM pillarbox_inbox_parked") == [(GONE,)]
+
+
+def park_two_statuses(dashboard: DashboardHarness) -> None:
+    """Park ten errors with 410 and six with 503. Each order's number contains the other status."""
+    park(dashboard, *(f"RuntimeError: the warehouse returned a 410 for order 503{n}" for n in range(10)))
+    park(dashboard, *(f"RuntimeError: the warehouse returned a 503 for order 410{n}" for n in range(6)))
+
+
+def list_statuses(dashboard: DashboardHarness) -> list[str]:
+    return [str(error).split()[5] for (error,) in dashboard.shop.rows("SELECT error FROM pillarbox_inbox_parked")]
+
+
+def test_the_dashboard_shows_each_shared_code_and_discards_only_the_chosen_one(dashboard: DashboardHarness) -> None:
+    park_two_statuses(dashboard)
+
+    page = dashboard.open("failures").assert_text("16 failed events, 1 reason")
+    for shown in (page, page.click("Discard…")):
+        shown.assert_text("410 in 10 events", "503 in 6 events")
+    form = page.click("discard these…").assert_text("Discard 10 events permanently?")
+    assert "returned a 503" not in form.text
+
+    assert "410 in" not in dashboard.open("failures", payloads="nobody").text
+    assert dashboard.open(f"discard?{form.response.url.query.decode()}", payloads="nobody").status == 403
+    form.send(number="10")
+    assert list_statuses(dashboard) == ["503"] * 6
+
+
+def test_the_command_shows_each_shared_code_and_discards_only_the_chosen_one(
+    dashboard: DashboardHarness, inline: Inline
+) -> None:
+    park_two_statuses(dashboard)
+    env = dashboard.shop.env
+
+    listed = inline.run("failures", "list", "--group-by", "reason", env=env).out
+    preview = inline.run("failures", "discard", "--all", "--dry-run", "--reason", "test", env=env).err
+    for shown in (listed, preview):
+        assert "410 in 10, 503 in 6" in " ".join(shown.split())
+
+    inline.run("failures", "discard", "--word", "410", "--yes", "--reason", "test", env=env)
+    assert list_statuses(dashboard) == ["503"] * 6
+
+
+def test_a_word_selects_the_failures_of_the_relay(dashboard: DashboardHarness, inline: Inline) -> None:
+    for error in ("refused with 410", "refused with 4100"):
+        dashboard.add("a" + error, "b" + error)
+        dashboard.shop.dead_letter_all(error)
+
+    dashboard.open("failures").click("discard these…").assert_text("Discard 2 events").send(number="2")
+
+    assert (
+        dashboard.shop.rows("SELECT error FROM pillarbox_parked WHERE state = 'DEAD'") == [("refused with 4100",)] * 2
+    )
+
+
+@pytest.mark.parametrize("table", ["pillarbox_inbox_parked", "pillarbox_parked"])
+def test_a_retry_whose_error_has_changed_since_the_preview_is_skipped(dashboard: DashboardHarness, table: str) -> None:
+    shop = dashboard.shop
+    if table == "pillarbox_parked":
+        dashboard.add("a", "b", "c")
+        shop.dead_letter_all("returned a 410")
+        shop.execute("UPDATE pillarbox_parked SET state = 'RETRY'")
+        is_first = "id = 1"
+    else:
+        shop.park(*(parked_event(key, key, "returned a 410", delay=600) for key in "abc"))
+        is_first = "event_id = 'a'"
+
+    form = dashboard.open("failures").click("Discard…")
+    shop.execute(f"UPDATE {table} SET error = 'returned a 503' WHERE {is_first}")
+
+    form.send(number="3").assert_text("Discarded 2 events", "its error has changed since the preview")
+    assert shop.rows(f"SELECT error FROM {table} WHERE state = 'RETRY'") == [("returned a 503",)]
 
 
 def test_a_form_for_several_groups_shows_each_error_with_its_count(dashboard: DashboardHarness) -> None:
@@ -55,13 +127,13 @@ def test_a_group_shows_its_different_texts_unless_they_are_hidden(dashboard: Das
 
 
 def test_the_command_shows_every_error_however_many_there_are(dashboard: DashboardHarness, inline: Inline) -> None:
-    errors = [f"ApiError: code {number}." for number in range(1_010)]
+    errors = [f"ApiError{number}: failed." for number in range(1_010)]
     for start in range(0, len(errors), 101):
         park(dashboard, *errors[start : start + 101])
 
     preview = inline.run("failures", "discard", "--all", "--dry-run", "--reason", "test", env=dashboard.shop.env)
 
-    assert set(re.findall(r"ApiError: code \d+\.", preview.err)) == set(errors)
+    assert set(re.findall(r"ApiError\d+: failed\.", preview.err)) == set(errors)
 
 
 def test_a_card_keeps_its_id_when_a_larger_group_appears(dashboard: DashboardHarness) -> None:

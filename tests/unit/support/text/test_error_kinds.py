@@ -1,34 +1,81 @@
 """Which error texts are one group of failures."""
 
+import random
+import string
+from datetime import UTC, datetime
+from uuid import UUID
+
 import pytest
 
+from pillarbox.ops.queries.failure_groups import FailureGroup, FailureSummary, Grouper
 from pillarbox.support.text.error_kinds import error_kind
+
+
+def group(*errors: str) -> tuple[FailureGroup, ...]:
+    grouper = Grouper()
+    for error in errors:
+        grouper.add(FailureSummary("id", "t", "orders", 0, 1, error, datetime.now(UTC), 0, "DEAD", "stock", None, None))
+    return grouper.result().reasons
 
 
 @pytest.mark.parametrize(
     ("template", "first", "second"),
     [
-        ("RuntimeError: the warehouse answered {}", 410, 503),
-        ("RuntimeError: order 7 failed with {}.", 410, 503),
-        ("RuntimeError: HTTP {} from https://warehouse/orders/7", 410, 503),
-        ("RuntimeError: HTTP/1.1 {}", 410, 503),
-        ("RuntimeError: warehouse: {}", 410, 503),
-        ("RuntimeError: not accepted ({})", 410, 503),
-        ("HTTPStatusError: Client error '{} Error' for url 'https://warehouse'", 410, 404),
-        ("ApiError: {{'status_code': {}}}", 410, 503),
-        ("ApiError: declined, errorCode={}", 5, 51),
-        ("ApiError: E{} declined", 1042, 1043),
-        ("OSError: [Errno {}] failed", 104, 111),
-        ("CalledProcessError: Command 'pdf' returned non-zero exit status {}.", 1, 137),
-        ("ConfigError: [PB-{}] refused", "001", "004"),
-        ("OperationalError: (pymysql.err.OperationalError) ({}, 'failed') [SQL: SELECT 1]", 1205, 1213),
-        ("ProgrammingError: SQLSTATE {}", "42P01", "42P07"),
+        ("RuntimeError: the warehouse returned a {code} for order {n}.", "410", "503"),
+        ("HttpError: <HttpError {code} when requesting /v1/orders/{uuid}>", "410", "503"),
+        ("RuntimeError: POST /reserve {code} upstream=10.0.0.{n}:8080 at 2027-01-08T14:{n}:07Z", "410", "503"),
+        ("RuntimeError: upstream={code},trace={hex}", "410", "503"),
+        ('ApiError: {{"status":{code},"id":"{uuid}"}}', "410", "503"),
+        ('ApiError: {{"error":"{code}","id":"{hex}"}}', "card_declined", "rate_limited"),
+        ("CardError: Request req_{base62}: declined with code {code}", "5", "51"),
+        ("SMTPDataError: (550, b'{code} <{name}@example.org> rejected')", "5.1.1", "5.7.1"),
+        ("OSError: <HTTPConnection object at 0x{hex}>: [Errno {code}] failed", "104", "111"),
+        ("DatabaseError: {code}: failed in session {n}", "ORA-00060", "ORA-01555"),
+        ("ProgrammingError: SQLSTATE {code} for the rows {rows}", "42P01", "42P07"),
+        ("OperationalError: ({code}, 'failed') [SQL: SELECT 1] [parameters: ('{name}',)]", "1205", "1213"),
+    ],
+)
+def test_a_repeated_code_is_shown_and_no_id_splits_its_group(template: str, first: str, second: str) -> None:
+    chance = random.Random(1)
+
+    def make_error(code: str, n: int) -> str:
+        return template.format(
+            code=code,
+            n=n,
+            uuid=UUID(int=chance.getrandbits(128)),
+            hex=chance.randbytes(8).hex(),
+            base62="".join(chance.choices(string.ascii_letters + string.digits, k=14)),
+            name="".join(chance.choices(string.ascii_lowercase, k=8)),
+            rows=list(range(1_000 * n, 1_001 * n)),
+        )
+
+    (only,) = group(*(make_error(second if 40 <= n < 43 else first, n) for n in range(12, 50)))
+
+    assert (only.words[first], only.words[second]) == (35, 3)
+    assert all(count in (35, 3, 38) for count in only.words.values())
+
+
+def test_a_code_that_occurs_once_is_among_the_texts() -> None:
+    (only,) = group(*(f"ApiError: {503 if n == 30 else 410} for order {n}" for n in range(40)))
+
+    assert only.texts["ApiError: 503 for order 30"] == 1
+
+
+def test_the_place_where_a_long_error_was_cut_does_not_split_its_group() -> None:
+    assert len(group(*(f"ApiError: order {10**n}: {'try again later ' * 200}"[:1_999] + "…" for n in range(9)))) == 1
+
+
+@pytest.mark.parametrize(
+    ("template", "first", "second"),
+    [
+        ("ClientError: An error occurred ({}) when calling GetObject", "NoSuchKey", "AccessDenied"),
+        ("{}: order 7", "Http404", "Http410"),
         ("Http{}", 404, 410),
         ('IntegrityError: null value in column "{}" DETAIL: Failing row contains (ann).', "city", "country"),
         ("IntegrityError: (1062, \"Duplicate entry 'ann' for key '{}'\")", "name", "email"),
     ],
 )
-def test_errors_with_different_codes_or_constraints_differ(template: str, first: object, second: object) -> None:
+def test_errors_with_different_classes_or_constraints_differ(template: str, first: object, second: object) -> None:
     assert error_kind(template.format(first)) != error_kind(template.format(second))
 
 
