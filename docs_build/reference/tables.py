@@ -26,6 +26,7 @@ GROUPS = {
     ),
     "Monitoring": "pillarbox_stats pillarbox_attempt pillarbox_incident",
     "Audit logs": "pillarbox_audit pillarbox_repair pillarbox_inbox_audit pillarbox_inbox_repair",
+    "Only for published rows": "pillarbox_publication pillarbox_marker pillarbox_ledger",
     "Only for external effects": "pillarbox_inbox_effect",
     "Only for the database broker": (
         "pillarbox_broker_partition pillarbox_broker_message pillarbox_broker_offset pillarbox_broker_member"

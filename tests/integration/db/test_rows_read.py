@@ -35,6 +35,7 @@ SMALL_TABLES = {
     "pillarbox_revision": "one row for each revision",
     "pillarbox_inbox_revision": "one row for each revision",
     "pillarbox_partition": "16 rows",
+    "pillarbox_publication": "one row for each published model",
     "pillarbox_broker_partition": "16 rows for each topic",
     "pillarbox_broker_offset": "16 rows for each consumer and topic",
     "pillarbox_relay": "one row for each process",

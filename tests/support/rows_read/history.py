@@ -68,6 +68,7 @@ class History:
         self._fill_events()
         self._fill_queues()
         self._fill_logs()
+        self._fill_publication()
         self._fill_broker()
         self._fill_inbox()
         self._fill_parked_events()
@@ -162,6 +163,12 @@ class History:
             since=self._spread_over(days=7),
             reason="'rejected'",
         )
+
+    def _fill_publication(self) -> None:
+        row = {"publication": "'product'", "row_key": self._concat("", "n")}
+        self._insert("publication", 1, publication="'product'")
+        self._insert("ledger", **row, digest="''", event_id=self._uuid("n"))
+        self._insert("marker", 2 * SIZE, **row, lane="n % 2 * 4", marker_id="n", source="''", marked_at=self._ago("60"))
 
     def _fill_logs(self) -> None:
         counts = {"waiting": 0, "oldest_ms": 0, "sent": 5, "dead": 0}
