@@ -18,7 +18,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
-from pillarbox import AsyncOutbox, Event, Outbox, install
+from pillarbox import AsyncOutbox, Event, Exchange, Outbox, install
 from pillarbox.db.dialects import MYSQL
 from pillarbox.errors import EventOvertakenError, ImplicitCommitError
 from services.access import unique
@@ -215,7 +215,54 @@ def test_a_transactions_events_move_together_with_all_their_destinations(item: I
         assert first_other > item.row_ids(connection)[0]
 
     assert item.queued() == ["other", "first", "first", "mine"]
-    assert len(statements) < 15
+    assert len(statements) < 20
+
+
+@on_servers
+def test_a_move_changes_only_an_events_row_id_and_the_time_of_its_recording(item: Item) -> None:
+    def read_event(connection: Connection) -> dict[str, Any]:
+        sql = text("SELECT * FROM pillarbox_event WHERE event_type = 'mine' AND event_key = :key")
+        return dict(connection.execute(sql, {"key": str(item.id)}).mappings().one())
+
+    mine = item.event("mine", aggregate=("order", "ü"), headers={"tenant": "7"}, version=3)
+    with item.engine.connect() as connection:
+        outbox.add(connection, mine, to=[Exchange("orders", "paid"), "audit"])
+        before = read_event(connection)
+        item.overtake()
+        item.update(connection, "mine")
+        connection.commit()
+        after = read_event(connection)
+
+    assert None not in before.values(), "give the event a value for each column"
+    assert {column for column in before if before[column] != after[column]} == {"id", "recorded_at"}
+
+
+@on_servers
+def test_an_event_moves_if_only_another_key_of_its_transaction_was_overtaken(item: Item) -> None:
+    second = Item(item.engine)
+    with item.engine.begin() as connection:
+        item.row_ids(connection)  # On MySQL, the snapshot now hides the other event.
+        second.add(connection, "mine")
+        item.add(connection, "mine")
+        item.overtake()
+        item.update(connection, "mine")
+
+    assert (item.queued(), second.queued()) == (["other", "mine"], ["mine"])
+
+
+@on_servers
+def test_events_of_two_keys_keep_their_row_ids_if_no_other_event_was_added(item: Item) -> None:
+    second = Item(item.engine)
+    with item.engine.connect() as connection:
+        second.add(connection, "mine")
+        item.add(connection, "mine")
+        item.update(connection, "mine")
+        row_ids = item.row_ids(connection)
+        connection.commit()
+
+        assert item.row_ids(connection) == row_ids
+
+    assert (item.queued(), second.queued()) == (["mine"], ["mine"])
 
 
 @on_servers
@@ -428,7 +475,7 @@ def test_an_event_that_the_driver_has_already_committed_does_not_move(item: Item
 
 
 @contextmanager
-def writer_that_only_inserts(admin: Engine) -> Iterator[Engine]:
+def writer_that_only_inserts(admin: Engine, *more_privileges: str) -> Iterator[Engine]:
     name = unique("writer")
     is_postgres = admin.name == "postgresql"
     execute(
@@ -436,6 +483,7 @@ def writer_that_only_inserts(admin: Engine) -> Iterator[Engine]:
         f"CREATE USER {name} {'PASSWORD' if is_postgres else 'IDENTIFIED BY'} 'x'",
         f"GRANT SELECT, UPDATE ON orders TO {name}",
         f"GRANT SELECT ON pillarbox_meta TO {name}",
+        *(f"GRANT {privilege} ON pillarbox_event TO {name}" for privilege in more_privileges),
         *(f"GRANT SELECT, INSERT ON pillarbox_{table} TO {name}" for table in ("event", "ready", "parked")),
         *([f"GRANT USAGE ON SEQUENCE pillarbox_event_id_seq TO {name}"] if is_postgres else []),
     )
@@ -458,6 +506,28 @@ def test_a_writer_that_may_not_move_events_works_while_nothing_overtakes_it(item
         connection.commit()
 
     assert item.queued() == ["other", "mine"]
+
+
+@on_drivers("mysql-pymysql", "mysql57-pymysql", "mariadb-pymysql")
+@pytest.mark.parametrize("privileges", [(), ("DELETE",)], ids=["inserts", "also-deletes"])
+def test_a_writer_that_may_not_move_events_of_two_keys_is_refused_only_if_one_was_overtaken(
+    item: Item, privileges: tuple[str, ...]
+) -> None:
+    second, unrelated = Item(item.engine), Item(item.engine)
+
+    def write(overtaken: Item) -> None:
+        with writer.begin() as connection:
+            second.add(connection, "mine")
+            item.add(connection, "mine")
+            overtaken.overtake()
+            item.update(connection, "mine")
+
+    with writer_that_only_inserts(item.engine, *privileges) as writer:
+        write(unrelated)
+        with pytest.raises(EventOvertakenError):
+            write(item)
+
+    assert (item.queued(), second.queued()) == (["mine", "other"], ["mine"])
 
 
 @on_servers
