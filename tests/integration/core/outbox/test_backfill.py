@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine, event, insert, select, text, update
+from sqlalchemy import REAL, Engine, Enum, Float, event, insert, select, text, update
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
@@ -113,6 +113,69 @@ def test_a_key_of_two_columns_pages_through_every_row(shop: Engine) -> None:
     done = run(shop, Line, lambda line: to_event(Order(id=line.order_id * 3 + line.number, name="line")), batch_size=2)
     assert done == BackfillProgress(rows=7, after=(2, 0))
     assert [key for key, _ in read_events(shop)] == list(range(7))
+
+
+@pytest.mark.matrix("each_case_and_database")
+@pytest.mark.parametrize("database_name", ["mysql", "mariadb"], indirect=True)
+def test_a_key_of_two_columns_does_not_make_each_batch_read_the_earlier_rows(shop: Engine) -> None:
+    class Base(DeclarativeBase):
+        pass
+
+    class Line(Base):
+        __tablename__ = "order_lines"
+        order_id: Mapped[int] = mapped_column(primary_key=True)
+        number: Mapped[int] = mapped_column(primary_key=True)
+
+    Base.metadata.create_all(shop)
+    with shop.begin() as connection:
+        connection.execute(insert(Line), [{"order_id": key // 3, "number": key % 3} for key in range(3_000)])
+        connection.execute(text("ANALYZE TABLE order_lines"))
+
+    with shop.connect() as connection, Session(connection) as session:
+
+        def count_reads() -> int:
+            with connection.begin():
+                return int(connection.execute(text("SHOW SESSION STATUS LIKE 'Handler_read_next'")).one()[1])
+
+        reads_before = count_reads()
+        done = backfill(session, outbox, Line, lambda _: to_event(Order(id=1, name="line")), after=(996, 1))
+        assert done.rows == 10
+        assert count_reads() - reads_before < 1_000
+
+
+@pytest.mark.matrix("each_combination")
+@pytest.mark.parametrize("database_name", ["sqlite", "postgres", "mysql"], indirect=True)
+@pytest.mark.parametrize(
+    ("key_type", "keys", "refused_on"),
+    [
+        (Enum("web", "store", "phone", name="channel"), ["web", "store", "phone"], {"mysql"}),
+        (Float().with_variant(REAL(), "postgresql"), [0.1, 0.7, 0.9], {"mysql", "postgresql"}),
+    ],
+    ids=["enum", "float"],
+)
+def test_a_key_type_is_refused_only_where_its_comparisons_disagree_with_its_order(
+    shop: Engine, key_type: Any, keys: list[Any], refused_on: set[str]
+) -> None:
+    class Base(DeclarativeBase):
+        pass
+
+    class Price(Base):
+        __tablename__ = "prices"
+        key = mapped_column(key_type, primary_key=True)
+
+    Base.metadata.create_all(shop)
+    with shop.begin() as connection:
+        connection.execute(insert(Price), [{"key": key} for key in keys])
+
+    def fill() -> BackfillProgress:
+        return run(shop, Price, lambda price: to_event(Order(id=keys.index(price.key), name="price")), batch_size=1)
+
+    if shop.name in refused_on:
+        with pytest.raises(ConfigError, match=r"cannot page through prices\.key"):
+            fill()
+        assert read_events(shop) == []
+    else:
+        assert fill().rows == 3
 
 
 @on_drivers("sqlite-aiosqlite", "postgres-asyncpg", fixture="async_engine")
