@@ -1,5 +1,6 @@
 """The fields that a Pydantic model had not set are also unset in the handler, and the body still has all fields."""
 
+import base64
 import dataclasses
 import json
 import random
@@ -17,6 +18,7 @@ from pillarbox.errors import DeserializationError, InvalidEventError
 from pillarbox.events.cloudevents import to_binary
 from pillarbox.events.event import to_message
 from pillarbox.events.message import UNSET_FIELDS, Message, from_wire, to_headers
+from pillarbox.events.unset_fields import restore_unset
 
 
 class Changes(BaseModel):
@@ -137,6 +139,46 @@ def test_an_invalid_header_is_a_deserialization_error(outline: str) -> None:
 
     with pytest.raises(DeserializationError, match=UNSET_FIELDS):
         receive(message._replace(headers=headers), Changes)
+
+
+def with_outline(message: Message, outline: bytes) -> Message:
+    header = f"{zlib.crc32(message.payload)} {base64.b64encode(zlib.compress(outline)).decode()}"
+    return message._replace(headers=json.dumps({UNSET_FIELDS: header}))
+
+
+def test_an_outline_that_is_out_of_proportion_to_its_payload_is_refused() -> None:
+    message = with_outline(send(Changes()), b'{"":[' + b"0," * 500_000 + b"0]}")
+
+    with pytest.raises(DeserializationError, match=UNSET_FIELDS):
+        receive(message, Changes)
+
+
+def test_a_long_outline_of_a_long_payload_is_restored() -> None:
+    items = [Changes(name="a"), Changes(age=1)] * 10_000
+    received = receive(send(Batch(items=items)), Batch).payload
+
+    assert [item.model_fields_set for item in received.items] == [{"name"}, {"age"}] * 10_000
+
+
+def test_the_unset_names_are_not_searched_again_for_each_item() -> None:
+    comparisons = []
+
+    class Name(str):
+        __slots__ = ()
+        __hash__ = str.__hash__
+
+        def __eq__(self, other: object) -> bool:
+            comparisons.append(other)
+            return super().__eq__(other)
+
+    class Item(BaseModel):
+        name: str = Field("", validation_alias=Name("title"))
+
+    items = [Item() for _ in range(100)]
+    outline = json.dumps([[100, {"": list(map(str, range(1_000)))}]])
+    restore_unset(items, b"", f"0 {outline}", was_upcast=False)
+
+    assert len(comparisons) < 1_000
 
 
 def test_too_many_unlike_models_are_refused_with_a_remedy() -> None:
