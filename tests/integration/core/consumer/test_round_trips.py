@@ -103,6 +103,23 @@ def test_a_value_that_looks_like_sql_is_recorded_exactly(database: Engine, event
         assert find_applied(connection, name, [event_id]) == {event_id}
 
 
+def test_records_are_finished_if_the_application_wraps_its_dialects_commit(service: Service, database: Engine) -> None:
+    dialect = service.engine.dialect
+    do_commit = dialect.do_commit
+    dialect.do_commit = lambda connection: do_commit(connection)
+    harness = service.harness
+    consumer = service.consumer(lambda session, received: write_effect(session, received.id))
+    messages = [harness.message(n, key=f"k{n}") for n in range(MANY)]
+
+    harness.send(*messages)
+    with consumer.start() as running:
+        harness.wait_until_finished(running, consumer, MANY)
+
+    event_ids = [message.event_id for message in messages]
+    with database.connect() as connection:
+        assert find_applied(connection, consumer.name, event_ids) == set(event_ids)
+
+
 @pytest.mark.parametrize("refuses", [False, True])
 def test_the_engines_commit_listener_runs_before_the_commit(service: Service, refuses: bool) -> None:
     visible = list[list[str]]()
