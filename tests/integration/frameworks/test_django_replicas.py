@@ -2,10 +2,11 @@
 
 from pathlib import Path
 
+import pytest
 from sqlalchemy import NullPool, create_engine, make_url
 
 from services.access import fresh_database
-from tests.support.frameworks.django_example import Project, database
+from tests.support.frameworks.django_example import Project, database, run_script
 from tests.support.frameworks.serving import count
 
 ROUTER = """
@@ -15,6 +16,30 @@ class ReplicaRouter:
 
     def db_for_write(self, model, **hints):
         return "default"
+
+class ReadRouter:
+    def db_for_read(self, model, **hints):
+        return "replica"
+
+class CrmRouter:
+    def db_for_read(self, model, **hints):
+        return "crm" if model._meta.app_label == "shop" else None
+"""
+
+READ_IN_A_HANDLER = """
+from django.db import transaction
+from pillarbox import Event
+from pillarbox.frameworks.django import Consumer, outbox
+from shop.models import Order
+
+mailer = Consumer("mailer", sources=["payments"])
+mailer.on("paid")(lambda event: print("the total is", Order.objects.get().total))
+
+with transaction.atomic():
+    outbox.add(Event({}, type="paid"), to="payments")
+call_command("pillarbox", "relay", "--until-empty")
+with mailer.start() as running:
+    running.wait_until(lambda: running.stats.applied == 1, 60)
 """
 
 PAY_EACH_ORDER_TEN_TIMES = """
@@ -62,7 +87,8 @@ assert Order.objects.get(pk=1).total == 0, "Other code should still read from th
 """
 
 
-def test_handlers_and_tasks_lose_no_update(postgres_url: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("router", ["ReplicaRouter", "ReadRouter"])
+def test_handlers_and_tasks_lose_no_update(postgres_url: str, tmp_path: Path, router: str) -> None:
     (tmp_path / "routers.py").write_text(ROUTER)
     project = Project(tmp_path, postgres_url)
     project.migrate()
@@ -71,7 +97,26 @@ def test_handlers_and_tasks_lose_no_update(postgres_url: str, tmp_path: Path) ->
 
     with fresh_database(postgres_url, template=make_url(postgres_url).database) as replica_url:
         project.settings["DATABASES"]["replica"] = database(replica_url)
-        project.settings["DATABASE_ROUTERS"] = ["routers.ReplicaRouter"]
+        project.settings["DATABASE_ROUTERS"] = [f"routers.{router}"]
         project.run("-c", PAY_EACH_ORDER_TEN_TIMES)
 
     assert count(postgres_url, "shop_order WHERE total = 10") == 3
+
+
+def test_a_model_that_is_only_read_from_another_database_is_read_there_in_a_handler(
+    postgres_url: str, tmp_path: Path
+) -> None:
+    """``migrate`` also creates the model's table in the default database, where the last router sends all writes."""
+    (tmp_path / "routers.py").write_text(ROUTER)
+    project = Project(tmp_path, postgres_url)
+    project.migrate()
+
+    with fresh_database(postgres_url) as crm_url:
+        project.settings["DATABASES"] |= {"crm": database(crm_url), "replica": database(postgres_url)}
+        project.migrate("shop", "--database", "crm")
+        for url, total in (postgres_url, 1), (crm_url, 2):
+            with create_engine(url, poolclass=NullPool).begin() as connection:
+                connection.exec_driver_sql(f"INSERT INTO shop_order (id, total) VALUES (1, {total})")
+
+        project.settings["DATABASE_ROUTERS"] = ["routers.CrmRouter", "routers.ReplicaRouter"]
+        assert "the total is 2" in run_script(project, READ_IN_A_HANDLER)

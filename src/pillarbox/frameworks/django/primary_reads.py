@@ -37,8 +37,10 @@ class _PrimaryRouter:
         if not _is_in_handler.get():
             return None
 
+        reader, read_alias = _find_reading_router(model, hints)
         try:
             alias: str = router.db_for_write(model, **hints)
+            is_named_by_reader = hasattr(reader, "db_for_write") and reader.db_for_write(model, **hints) == alias
         except Exception as error:  # noqa: BLE001 - a router can forbid writes with any exception
             _log.debug("%s has no database for writes: %r", model.__name__, error)
             return None
@@ -46,9 +48,42 @@ class _PrimaryRouter:
         if alias not in connections:
             return None
 
+        # Otherwise the alias is only a fallback, for a model that the project may never write.
+        if read_alias and not (is_named_by_reader or _is_copy(read_alias, alias)):
+            return None
+
         options = model._meta
         is_migrated_there = options.managed and router.allow_migrate_model(alias, model)
         return alias if is_migrated_there or _has_table(alias, options.db_table) else None
+
+
+def _find_reading_router(model: Any, hints: dict[str, Any]) -> tuple[Any, str | None]:
+    """Return the first of the project's routers that names a database for reading, and that database."""
+    for candidate in router.routers[1:]:
+        alias = candidate.db_for_read(model, **hints) if hasattr(candidate, "db_for_read") else None
+        if alias:
+            return candidate, alias
+
+    return None, None
+
+
+@cache
+def _is_copy(alias: str, primary: str) -> bool:
+    """Return whether a database is a replica. Only a replica has the primary's first migration, to the microsecond."""
+    if primary in (alias, connections[alias].settings_dict["TEST"]["MIRROR"]):
+        return True
+
+    first_migration = _read_first_migration(alias)
+    return first_migration is not None and first_migration == _read_first_migration(primary)
+
+
+def _read_first_migration(alias: str) -> object:
+    if not _has_table(alias, "django_migrations"):
+        return None
+
+    with connections[alias].cursor() as cursor:
+        cursor.execute("SELECT app, name, applied FROM django_migrations ORDER BY id LIMIT 1")
+        return cursor.fetchone()
 
 
 @cache
