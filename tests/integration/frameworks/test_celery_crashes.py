@@ -1,5 +1,8 @@
 """A task with `@once` returns after a crash without any of Celery's options, but not forever."""
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 from celery.exceptions import Reject
 from sqlalchemy import func, select
@@ -10,6 +13,7 @@ from pillarbox.errors import DuplicateStepError
 from pillarbox.frameworks.celery import once
 from pillarbox.frameworks.celery.crashes import MAX_CRASHES
 from services.waiting import wait_until
+from tests.support.deadlines import FOREVER
 from tests.support.frameworks.workers import installed_engine, logged_work, worker
 from tests.support.programs.celery_worker import application, run_as_worker
 
@@ -51,6 +55,38 @@ def test_redeliveries_without_a_crash_do_not_count(sqlite_url):
             run_as_worker(reserve, delivery_info={"redelivered": True})
 
         assert (len(runs), count_records(engine)) == (2 * MAX_CRASHES, 1)
+
+
+@pytest.mark.parametrize("fails_once", [False, True])
+def test_redeliveries_of_a_task_that_still_runs_do_not_count(postgres_url, fails_once):
+    with installed_engine(postgres_url) as engine, application(engine, "amqp://127.0.0.1:1") as app:
+        runs, may_finish = [], threading.Event()
+
+        @app.task(shared=False)
+        @once("reports")
+        def build_report():
+            runs.append(1)
+            may_finish.wait(FOREVER)
+            if fails_once and len(runs) == 1:
+                raise Reject(requeue=True)
+
+        def count_waiting():
+            with engine.connect() as connection:
+                sql = "SELECT COUNT(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type"
+                return connection.exec_driver_sql(f"{sql} = 'Lock'").scalar()
+
+        deliveries = []
+        with ThreadPoolExecutor(MAX_CRASHES + 2) as workers:
+            try:
+                for number in range(MAX_CRASHES + 2):
+                    deliveries.append(workers.submit(run_as_worker, build_report, delivery_info={"redelivered": True}))
+                    wait_until(lambda number=number: runs and count_waiting() == number, 20)
+            finally:
+                may_finish.set()
+
+        for delivery in deliveries:
+            delivery.result()
+        assert (len(runs), count_records(engine)) == (1 + fails_once, 1)
 
 
 @pytest.mark.filterwarnings("ignore:Exception raised outside body")

@@ -1,7 +1,8 @@
 """Make a task with ``@once`` survive a crash of its worker, unless the task keeps causing the crash.
 
 No broker counts a task's crashes. So a redelivered task commits a *crash record* to the inbox before it runs, and
-deletes it afterwards. A record that is left proves that a run never ended.
+deletes it afterwards. A record that is left proves that a run never ended, unless that run still locks the task's own
+inbox record: SQS and Redis also redeliver a task that outlasts their visibility timeout.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from uuid import NAMESPACE_OID, uuid5
 from celery import Task, signals
 from sqlalchemy import Connection
 
-from pillarbox.core.inbox.deduplication_sql import delete_records, find_applied, insert_records
+from pillarbox.core.inbox.deduplication_sql import delete_records, find_applied, insert_record, insert_records
 from pillarbox.errors import TaskCrashLoopError
 from pillarbox.support.text.logs import get_logger
 
@@ -50,12 +51,12 @@ def limit_crashes(task: Task, consumer: str, task_id: str, begin: Begin) -> Iter
 
     record_ids = [str(uuid5(NAMESPACE_OID, f"crash {number} {task_id}")) for number in range(MAX_CRASHES)]
     with begin() as connection:
-        existing = find_applied(connection, consumer, [task_id, *record_ids])
+        existing = find_applied(connection, consumer, record_ids)
+        is_duplicate = bool(existing) and _wait_for_other_run(connection, consumer, task_id)
         unused_ids = [record_id for record_id in record_ids if record_id not in existing]
         insert_records(connection, consumer, unused_ids[:1])
 
     try:
-        is_duplicate = task_id in existing
         if not unused_ids and not is_duplicate:
             raise TaskCrashLoopError(f"{task.name} has lost its worker more than {MAX_CRASHES} times in a row.")
         yield
@@ -68,6 +69,14 @@ def limit_crashes(task: Task, consumer: str, task_id: str, begin: Begin) -> Iter
                 delete_records(connection, consumer, record_ids)
         except Exception as error:  # noqa: BLE001 - this must not replace the task's outcome
             _log.warning("@once(%r) cannot reset the crash count of the task %s: %s", consumer, task_id, error)
+
+
+def _wait_for_other_run(connection: Connection, consumer: str, task_id: str) -> bool:
+    """Wait until no run locks the task's inbox record. Return whether one has committed it."""
+    is_new = insert_record(connection, consumer, task_id)
+    if is_new:
+        delete_records(connection, consumer, [task_id])
+    return not is_new
 
 
 def _may_be_redelivered(task: Task) -> bool:
