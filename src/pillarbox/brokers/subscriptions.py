@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Destination
+
+TEMPORARY_PREFIX: Final = "temporary:"
+"""Begins the name of a consumer that needs no events once it has stopped. Other services see only a consumer's name."""
 
 
 class Subscription(NamedTuple):
@@ -22,6 +26,10 @@ class Subscription(NamedTuple):
         destinations: The names of the requested destinations whose messages arrive here.
         hosts: The addresses of the connected processes, if known.
         discards: The ways in which the queue can discard unread messages, or None if that was not checked.
+        position: A value that changes when the consumer reads, and not when messages expire. Empty if there is none.
+        in_flight: Without ``members``, the number of waiting messages that a process has fetched.
+        retention: Without a ``position``, the seconds after which unread messages expire. By default, they never do.
+        is_other_client: Whether the group certainly does not belong to a Pillarbox consumer.
 
     Example:
         Subscription("stock", "orders", members=2, waiting=130, oldest_age=0.4, destinations=["orders"])
@@ -35,6 +43,10 @@ class Subscription(NamedTuple):
     destinations: Sequence[str] = ()
     hosts: Sequence[str] = ()
     discards: Sequence[str] | None = None
+    position: str = ""
+    in_flight: int = 0
+    retention: float = math.inf
+    is_other_client: bool = False
 
 
 class SubscriptionReport(NamedTuple):

@@ -13,8 +13,9 @@ import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 from sqlalchemy import make_url
 
-from pillarbox import Consumer, ConsumerSettings, Pillarbox, PillarboxError, install
+from pillarbox import Consumer, ConsumerSettings, Destination, Pillarbox, PillarboxError, install
 from pillarbox.brokers.queues import ConsumerQueue
+from pillarbox.brokers.rabbitmq.connection import Connection
 from pillarbox.brokers.rabbitmq.declaring import declare_queues
 from pillarbox.brokers.rabbitmq.management_api import ManagementApi
 from pillarbox.brokers.rabbitmq.source import RabbitSource
@@ -127,6 +128,28 @@ def test_status_learns_that_a_connected_consumer_has_lost_its_binding(
         else:
             channel.exchange_delete("orders")
         assert "not bound to all events of the exchange 'orders'" in "".join(list_problems())
+
+
+def test_a_relay_without_a_permission_on_a_queue_reads_its_lag(rabbitmq4_url: str, monkeypatch) -> None:
+    # RabbitMQ 4.2.6 and later deny a passive declaration, as the test server denies one that is not passive.
+    request = Connection.request
+    monkeypatch.setattr(Connection, "request", lambda self, *arguments, passive: request(self, *arguments))
+
+    with closing(pika.BlockingConnection(pika.URLParameters(rabbitmq4_url))) as connection:
+        channel = connection.channel()
+        channel.exchange_declare("orders", "topic")
+        channel.queue_declare("stock.orders", durable=True)
+        channel.queue_bind("stock.orders", "orders", "#")
+        channel.basic_publish("orders", "order.created", b"{}")
+
+    with Management.of(rabbitmq4_url).user_with("^$", "^orders$", "^$", tags="management") as (user, password):
+        url = with_api(make_url(rabbitmq4_url).set(username=user, password=password).render_as_string(False))
+
+        def read_lag() -> tuple[list[int], str]:
+            report = read_subscriptions(url, [Destination("orders")], [], timeout=30)
+            return [subscription.waiting for subscription in report.subscriptions], report.problem
+
+        wait_until(lambda: read_lag() == ([1], ""), 30, interval=0.5)
 
 
 def test_a_consumer_that_reconnects_reports_a_lost_binding_as_a_gap(

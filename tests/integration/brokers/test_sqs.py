@@ -278,7 +278,8 @@ class TestConsuming:
         sent = harness.send(harness.message())
         destinations, consumers = [Topic(harness.source), Topic("missing")], [(harness.consumer, harness.source)]
         report = read_subscriptions(sqs.url, destinations, consumers, timeout=60)
-        assert report == ([Subscription("", harness.source, None, 1, None, [harness.source])], [harness.source], "")
+        queue = Subscription("", harness.source, None, 1, None, [harness.source], retention=4 * 86_400)
+        assert report == ([queue], [harness.source], "")
         with harness.member() as member:
             assert ids(fetch(member, 1)) == sent
 

@@ -52,6 +52,8 @@ async def _read_report(api: JetStreamApi, names: list[str], consumers: KnownCons
                 waiting=waiting,
                 oldest_age=age,
                 destinations=routed,
+                position=str(info.delivered.consumer_seq) if info.delivered else "",
+                is_other_client="@" not in info.name,
             )
             subscriptions.append(subscription)
 

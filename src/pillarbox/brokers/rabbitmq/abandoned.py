@@ -38,9 +38,8 @@ def find_abandoned_queues(
         warnings.append(f"The consumer may have further queues: {error.message}")
 
     try:
-        counts, problem = count_queues(parsed, sorted(queues.difference(in_use)), _TIMEOUT_SECONDS)
-        if problem:
-            warnings.append(f"Not all queues were checked: {problem}.")
+        counts, problems = count_queues(parsed, sorted(queues.difference(in_use)), _TIMEOUT_SECONDS)
+        warnings += [f"Not all queues were checked: {problem}." for problem in problems.values()]
 
         queues = {queue for queue, (consumers, _) in counts.items() if not consumers}
     except PillarboxError as error:

@@ -8,7 +8,7 @@ from typing import Final
 
 from sqlalchemy import Connection, func, select, text
 
-from pillarbox.core.retention.consumer_delays import read_history
+from pillarbox.core.retention.consumer_delays import read_history, sample_destinations
 from pillarbox.core.retention.inbox_pruner import OLD_EVENT_DAYS, REDELIVERY_WINDOW
 from pillarbox.core.retention.inbox_selection import AFTER_BUSINESS_KEYS, iter_consumers
 from pillarbox.db import clock
@@ -44,9 +44,12 @@ def describe_old_events(count: int) -> str:
 
 
 def read_retention(connection: Connection) -> RetentionFacts:
-    """Return what the latest pruner has recorded, and the age of the oldest published event."""
+    """Return what the latest pruner has recorded for current destinations, and the oldest published event's age."""
     keep, error = read_state(connection, "retention_seconds", "pruning_error") or (RetentionConfig().keep, "")
-    return RetentionFacts(keep, error, oldest_prunable_age(connection), read_history(connection).delays)
+    delays = read_history(connection).delays
+    names = [name for name, _ in sample_destinations(connection)] if delays else []
+    relevant = [delay for delay in delays if delay.route is None or any(map(delay.applies_to, names))]
+    return RetentionFacts(keep, error, oldest_prunable_age(connection), relevant)
 
 
 def describe_unpruned_consumers(connection: Connection) -> dict[str, str]:

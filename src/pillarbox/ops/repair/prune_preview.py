@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection
 
 from pillarbox.core.retention.archive import require_no_other_archive
+from pillarbox.core.retention.consumer_delays import Waits
 from pillarbox.core.retention.selection import (
     PruneScope,
     find_prunable_dead,
@@ -48,13 +49,13 @@ class Preview(NamedTuple):
     batches: int
 
 
-def preview(database: Transactions, retention: RetentionConfig, delay: float = 0.0) -> Preview:
+def preview(database: Transactions, retention: RetentionConfig, waits: Waits | None = None) -> Preview:
     """Count the events whose retention period has expired, in short reads of 1,000 events each.
 
-    ``delay`` is the number of seconds by which consumers extend that period.
+    ``waits`` says by how much consumers extend that period.
     """
     database.read(partial(require_no_other_archive, retention=retention))
-    scope = database.read(partial(read_scope, retention=retention, delay=delay))
+    scope = database.read(partial(read_scope, retention=retention, waits=waits))
     prunable = {"SENT": _sum_pages(database, partial(_count_sent_page, scope=scope))}
     for state in scope.expiring_states:
         prunable[state] = _sum_pages(database, partial(_count_dead_page, state=state, scope=scope))

@@ -1,23 +1,28 @@
 """Pruning keeps the events that a consumer has not had, and those that another pruner is to archive."""
 
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import redis
 from sqlalchemy import DateTime, Engine, text
 
-from pillarbox import Event, Outbox, install, relay_for
+from pillarbox import Destination, Event, Outbox, install, relay_for
+from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.core.inbox import gaps
 from pillarbox.core.relay.relay import RelayStats
+from pillarbox.core.retention import background
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.queries import incidents
 from pillarbox.db.schema import inbox_metadata, outbox_metadata
-from pillarbox.errors import BrokerMisconfiguredError
+from pillarbox.errors import BrokerMisconfiguredError, BrokerUnavailableError
 from pillarbox.ops.doctor.sql.server import INBOX_TABLES_FOR_PRUNING, REQUIRED_PRIVILEGES
 from pillarbox.support.config import load_in_application
 from pillarbox.wiring.pruning import create_pruner
@@ -52,10 +57,10 @@ class Shop:
     def broker(self) -> str:
         return self.harness.under_test.broker
 
-    def publish(self, count: int) -> None:
+    def publish(self, count: int, to: str | list[str] = "") -> None:
         events = [Event({"n": n}, type="thing.happened", aggregate=("thing", 1)) for n in range(count)]
         with self.engine.begin() as connection:
-            Outbox().add_all(connection, events, to=self.harness.source)
+            Outbox().add_all(connection, events, to=to or self.harness.source)
         relay_for(self.url, self.broker, retention=None).run(until_empty=True)
 
     def consume(self, count: int) -> None:
@@ -90,6 +95,10 @@ class Shop:
         assert pruner is not None
         pruner.prune_once(stats, threading.Event())
         return stats.pruned
+
+    def count(self, table: str) -> int:
+        with self.engine.connect() as connection:
+            return connection.scalar(text(f"SELECT COUNT(*) FROM {table}"))
 
     def list_growth_findings(self) -> list[str]:
         findings = self.run("status", "--json").json["findings"]
@@ -153,6 +162,117 @@ def test_pruning_waits_for_a_paused_consumer(shop: Shop) -> None:
 
     with consumer.start():
         assert shop.prune(PILLARBOX_BROKER="database") == 0  # Only the heartbeat shows the pause.
+
+
+def test_a_consumer_that_has_not_connected_yet_does_not_seem_to_have_caught_up(shop: Shop) -> None:
+    shop.publish(21)
+    shop.pass_days(8)
+    consumer = shop.harness.recording_consumer(shop.name, broker=f"redis://127.0.0.1:{free_port()}")
+
+    with pytest.raises(BrokerUnavailableError):
+        consumer.start(0.5)
+    assert shop.prune(PILLARBOX_BROKER="database") == 0
+
+
+@pytest.mark.matrix("each_case_and_database")
+def test_a_stopped_consumer_delays_only_the_events_of_its_destinations(shop: Shop) -> None:
+    other = shop.harness.under_test.new_source()
+    shop.publish(1)
+    shop.consume(1)
+    shop.publish(2)
+    shop.publish(4, to=other)
+    shop.publish(8, to=[other, shop.harness.source])
+    shop.publish(17, to=other)
+    shop.pass_days(8)
+
+    assert shop.run("prune", "--dry-run", "--json").json["events"] == 20
+    assert shop.prune() == 20
+    assert shop.list_growth_findings() == [f"Pruning waits for consumer {shop.name!r}"]
+
+
+@pytest.mark.matrix("once")
+def test_a_relay_does_not_examine_a_stopped_consumers_events_in_each_run(shop: Shop, monkeypatch) -> None:
+    monkeypatch.setattr(background, "MAX_RESCANNED_EVENTS", 10)
+    stop_consumer_for_eight_days(shop)
+    config = load_in_application({"database": shop.url, "broker": shop.broker})
+    pruner, stats = create_pruner(config, "relay", None), RelayStats()
+    pruner.prune_once(stats, threading.Event())
+
+    shop.run("retire", shop.name, "--reason", "removed")
+    shop.publish(3)
+    shop.pass_days(8)
+    pruner.prune_once(stats, threading.Event())
+    assert stats.pruned == 3
+
+    tomorrow = SimpleNamespace(monotonic=lambda: time.monotonic() + 86_400)
+    monkeypatch.setattr(background, "time", tomorrow)
+    pruner.prune_once(stats, threading.Event())
+    assert stats.pruned == 24
+
+
+@pytest.mark.parametrize("broker", ["redis", "kafka", "rabbitmq", "nats"], indirect=True)
+def test_a_temporary_consumer_in_another_database_delays_nothing_once_it_has_stopped(remote_shop: Shop) -> None:
+    shop = remote_shop
+    shop.name = f"temporary:{shop.name}"
+    stop_consumer_for_eight_days(shop)
+
+    is_named = not shop.harness.source.startswith("queue:")  # An existing queue does not say who reads it.
+    assert shop.prune() == (21 if is_named else 0)
+
+
+@pytest.mark.matrix("each_case_and_database")
+@pytest.mark.parametrize(("name", "left"), [("cache", (4, 3)), ("temporary:cache", (1, 0))])
+def test_the_database_broker_keeps_nothing_for_a_temporary_consumer(shop: Shop, name: str, left) -> None:
+    def publish(count: int) -> None:
+        with shop.engine.begin() as connection:
+            events = [Event({"n": n}, type="thing.happened") for n in range(count)]
+            Outbox().add_all(connection, events, to=shop.harness.source)
+        relay_for(shop.url, "database", retention=None).run(until_empty=True)
+
+    publish(1)
+    consumer = shop.harness.recording_consumer(name, broker="database")
+    with consumer.start():
+        wait_until(lambda: consumer.stats.acknowledged == 1)
+    publish(3)
+    shop.pass_days(8)
+    shop.prune(PILLARBOX_BROKER="database")
+
+    assert (shop.count("pillarbox_event"), shop.count("pillarbox_broker_message")) == left
+
+    shop.harness.recording_consumer("temporary:successor", broker="database").start().stop()
+    assert shop.count("pillarbox_inbox_consumer") == (2 if name == "cache" else 1)
+
+
+@pytest.mark.parametrize("is_pillarbox", [True, False])
+def test_only_a_pillarbox_consumer_is_remembered_after_its_group_has_vanished(remote_shop: Shop, is_pillarbox) -> None:
+    shop = remote_shop
+    shop.publish(1)
+    with redis.Redis.from_url(shop.broker.partition("?")[0]) as client:
+        if is_pillarbox:
+            shop.consume(1)
+        else:
+            client.xgroup_create(shop.harness.source, shop.name)
+        shop.publish(21)
+        shop.pass_days(8)
+        assert shop.prune() == 0
+        client.xgroup_destroy(shop.harness.source, shop.name)
+
+    shop.pass_days(8)
+    assert shop.prune() == (0 if is_pillarbox else 21)
+
+
+@pytest.mark.parametrize("broker", ["redis", "kafka", "nats"], indirect=True)
+def test_a_broker_shows_that_a_stopped_consumer_has_read_and_is_pillarboxs(remote_shop: Shop) -> None:
+    shop = remote_shop
+    read_subscriptions = ResolvedBroker.of(shop.broker).load("subscriptions")
+    seen = []
+    for _ in range(2):
+        shop.publish(1)
+        shop.consume(1)
+        seen += read_subscriptions([Destination(shop.harness.source)], [], timeout=60).subscriptions
+
+    assert len({subscription.position for subscription in seen}) == 2
+    assert [subscription.is_other_client for subscription in seen] == [False, False]
 
 
 def test_pruning_does_not_wait_for_a_consumer_that_has_had_the_events(shop: Shop) -> None:

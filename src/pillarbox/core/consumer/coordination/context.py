@@ -66,6 +66,7 @@ class ConsumerContext(ABC):
         self.pause_flag = Flag()  # Set by the application's `Consumer.pause()`.
         self.operator_pause: Pause | None = None  # Set by `pillarbox pause`. Neither of the two clears the other.
         self.interval: float | None = None  # The seconds between scheduled runs, for the last heartbeat.
+        self.has_connected = False  # Whether the current run has reached its database and broker.
         self.budget = UNLIMITED  # Limited while the consumer runs next to an application's requests.
 
         self.gaps = InboxGapLog(name)

@@ -233,6 +233,7 @@ class Sampler:
             borrows_without_transaction=runtime.borrows_without_transaction,
             may_drop=_may_drop(runtime.failures),
             uptime=now - self._started_at,
+            has_connected=runtime.has_connected,
             ready_seconds=now - self._unready_at,
             stopped=stopped and self._stop_flag.is_set(),  # Otherwise an exception ended the run, which is a crash.
             interval=runtime.interval,

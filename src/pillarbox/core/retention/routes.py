@@ -1,0 +1,58 @@
+"""Decide which destinations a consumer reads, so that it delays the pruning of no others."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+import msgspec
+
+from pillarbox.brokers.registry import find_adapter
+from pillarbox.brokers.subscriptions import Subscription
+from pillarbox.events.destination import is_task
+
+
+class Route(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The destinations whose events may reach a consumer. Unless the broker has said otherwise, the names decide.
+
+    Attributes:
+        broker: The scheme of the broker's URL.
+        sources: The topics or queues that the consumer reads.
+        routed: The destinations that reach one of them, according to the broker.
+        unrouted: The destinations that reach none, although the names allow it, as with a queue on RabbitMQ.
+    """
+
+    broker: str
+    sources: Sequence[str]
+    routed: Sequence[str] = ()
+    unrouted: Sequence[str] = ()
+
+    def includes(self, destination: str) -> bool:
+        if destination in self.routed or destination in self.sources:
+            return True
+        if destination in self.unrouted or is_task(destination):
+            return False
+
+        adapter = find_adapter(self.broker)
+        subjects = [subject for source in self.sources for subject in source.split(",")]  # NATS lists its filters.
+        return adapter is None or any(adapter.may_route(destination, subject) for subject in subjects)
+
+
+def find_route(
+    broker: str,
+    sources: set[str],
+    subscriptions: Sequence[Subscription],
+    asked: Collection[str],
+    previous: Route | None,
+) -> Route:
+    """Return the route to ``sources``. ``asked`` has the destinations for which ``subscriptions`` is complete."""
+    own = [subscription for subscription in subscriptions if subscription.source in sources]
+    routed = {name for subscription in own for name in subscription.destinations}
+
+    is_complete = bool(asked and routed) and {subscription.source for subscription in own} == sources
+    if not is_complete:
+        return Route(broker, sorted(sources), sorted(routed.union(previous.routed if previous else ())))
+
+    route = Route(broker, sorted(sources), sorted(routed))
+    return msgspec.structs.replace(
+        route, unrouted=[name for name in asked if name not in routed and route.includes(name)]
+    )
