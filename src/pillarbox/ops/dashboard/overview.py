@@ -8,8 +8,9 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
 
+from pillarbox.db.queries.deliveries import DeliveryState
 from pillarbox.ops.dashboard.consumers import InboxFacts
-from pillarbox.ops.queries.consumer_health import ConsumerFacts
+from pillarbox.ops.queries.consumer_health import GRACE_SECONDS, ConsumerFacts
 from pillarbox.ops.queries.findings import Finding
 from pillarbox.ops.queries.snapshot import Facts
 from pillarbox.ops.status.causes import CAUSES
@@ -83,6 +84,7 @@ class ConsumerRow:
     state: ConsumerFacts
     # When the consumer processed its newest event, and that event's age in seconds at the time.
     latest_applied: tuple[datetime, float] | None
+    last_handled_at: datetime | None  # That event can be an older one, for example after a replay.
     in_doubt: int  # Calls to external services whose outcome is unknown.
 
 
@@ -242,7 +244,34 @@ def build_consumer_rows(inboxes: Sequence[InboxFacts], facts: Facts | None) -> l
     others = sorted({*latest_applied, *in_doubt} - {state.name for state in states})
     states += [ConsumerFacts(name, source=name) for name in others]
 
-    return [
-        ConsumerRow(state, latest_applied=latest_applied.get(state.name), in_doubt=in_doubt[state.name])
-        for state in states
-    ]
+    rows = []
+    for state in states:
+        latest = latest_applied.get(state.name)
+        times = [latest[0]] if latest else []
+        for beat in state.heartbeats:
+            if facts and beat.report.since_applied is not None:
+                times.append(facts.now - timedelta(seconds=beat.age + beat.report.since_applied))
+
+        rows.append(ConsumerRow(state, latest, last_handled_at=max(times, default=None), in_doubt=in_doubt[state.name]))
+
+    return rows
+
+
+def list_awaited_consumers(delivery: DeliveryState, facts: Facts) -> list[str]:
+    """Return the stopped and the paused consumers that have yet to handle a published event."""
+    if delivery.state != "SENT" or delivery.event.is_erased or not delivery.consumers_checked:
+        return []
+
+    names = []
+    for consumer in facts.consumers:
+        handles_type = any(delivery.event.event_type in beat.report.event_types for beat in consumer.heartbeats[:1])
+        has_result = any(state.consumer == consumer.name for state in delivery.in_consumers)
+        if consumer.source != delivery.destination.name or not handles_type or has_result:
+            continue
+
+        # An event that is older than the consumer's lag was dropped, or was skipped at its first start.
+        may_wait = not consumer.lag or facts.age(delivery.at) <= consumer.lag + GRACE_SECONDS
+        if (not consumer.running or consumer.name in facts.paused) and consumer.waiting != 0 and may_wait:
+            names.append(consumer.name)
+
+    return names

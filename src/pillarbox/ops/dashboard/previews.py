@@ -25,6 +25,7 @@ from pillarbox.db.queries.orphans import find_known_orphans
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import outbox_repair
 from pillarbox.events.partitions import UNORDERED
+from pillarbox.ops.dashboard.audit import name_events
 from pillarbox.ops.queries import consumer_failures, holds
 from pillarbox.ops.queries.failure_groups import (
     FailureGroups,
@@ -53,6 +54,7 @@ class FailurePreview:
 
     Attributes:
         groups: All of the failures, grouped by error.
+        named_events: The first event IDs and the number of the others, for the audit log.
         content: The headers and payload of the first example.
         held_events: The number of deliveries (not events) that the failures block.
         held_keys: The number of distinct keys among the held deliveries.
@@ -63,6 +65,7 @@ class FailurePreview:
     snapshot: FailureSnapshot
     examples: Sequence[FailureSummary]
     groups: FailureGroups
+    named_events: str
     content: events.EventContent | None
     held_events: int
     held_keys: int
@@ -89,6 +92,7 @@ def preview_relay_failures(
         snapshot=RelayFailureSnapshot.of(connection, rows),
         examples=failures[:MAX_EXAMPLES],
         groups=_group(failures),
+        named_events=name_events([failure.event_id for failure in failures]),
         content=content,
         held_events=len(held),
         held_keys=held_keys,
@@ -129,6 +133,7 @@ def preview_consumer_failures(
         snapshot=ConsumerSnapshot.of(consumer, rows),
         examples=failures[:MAX_EXAMPLES],
         groups=_group(failures),
+        named_events=name_events([failure.event_id for failure in failures]),
         content=content,
         held_events=sum(held),
         held_keys=len(held),

@@ -18,7 +18,7 @@ from pillarbox.db.queries.states import EventState
 from pillarbox.errors import InvalidEventIdError
 from pillarbox.ops.dashboard import previews
 from pillarbox.ops.dashboard.http import Response, link
-from pillarbox.ops.dashboard.overview import find_blocker
+from pillarbox.ops.dashboard.overview import find_blocker, list_awaited_consumers
 from pillarbox.ops.dashboard.pipeline import count_consumers_with_problems
 from pillarbox.ops.dashboard.redaction import make_printable, mask_json
 from pillarbox.ops.dashboard.translation import Translator
@@ -96,6 +96,7 @@ def _environment(language: str) -> Environment:
         version=hashlib.sha256(static_content).hexdigest()[:8],
         runbook=cache(partial(_render_runbook, translator)),
         find_blocker=find_blocker,
+        list_awaited_consumers=list_awaited_consumers,
         count_consumers_with_problems=count_consumers_with_problems,
         count_last_hour=count_last_hour,
         EventState=EventState,

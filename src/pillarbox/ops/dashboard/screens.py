@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from datetime import datetime, timedelta
 from functools import partial
@@ -13,7 +14,7 @@ from pillarbox.db.queries.events import EventFilter
 from pillarbox.errors import InvalidEventIdError
 from pillarbox.ops.dashboard import audit, holds, overview, previews
 from pillarbox.ops.dashboard.cache import SHORT_WAIT_SECONDS, CachedQuery, QueryResult
-from pillarbox.ops.dashboard.http import NOT_FOUND, Fields, HttpError
+from pillarbox.ops.dashboard.http import BAD_REQUEST, NOT_FOUND, Fields, HttpError
 from pillarbox.ops.dashboard.pipeline import build_pipeline
 from pillarbox.ops.dashboard.sources import Sources
 from pillarbox.ops.queries import failure_groups
@@ -113,20 +114,25 @@ def failures(sources: Sources, query: Fields) -> Context:
 def waiting(sources: Sources, query: Fields) -> Context:
     """Load the keys that a failed event holds, and the scheduled events that are due next."""
     key = query.get("key")
-    list_holds = partial(holds.list_holds, destination=None, limit=25, key=key)
+    if not re.fullmatch("[0-9]{0,7}", query["offset"]):
+        raise HttpError(400, BAD_REQUEST)
+
+    offset = int(query["offset"] or 0)
+    list_holds = partial(holds.list_holds, destination=None, limit=holds.PAGE_SIZE, key=key, offset=offset)
     no_holds = holds.HeldPage([], 0)
     if key is None:
-        held = sources.outbox("held", list_holds, no_holds)
+        held = sources.outbox(f"held {offset}", list_holds, no_holds)
     else:
-        held = sources.search(("held", key), list_holds, no_holds)
+        held = sources.search(("held", key, offset), list_holds, no_holds)
 
     queries: dict[str, CachedQuery[Any]] = {
         "held": held,
         "scheduled": sources.outbox("scheduled", previews.list_scheduled, []),
         "status": sources.status(),
     }
-    inboxes = _wait_for_results(sources.each_inbox("held", partial(holds.list_consumer_holds, limit=25)))
-    return {**_wait_for_results(queries), "inboxes": inboxes}
+    list_consumer_holds = partial(holds.list_consumer_holds, limit=holds.PAGE_SIZE, offset=offset)
+    inboxes = _wait_for_results(sources.each_inbox(f"held {offset}", list_consumer_holds))
+    return {**_wait_for_results(queries), "inboxes": inboxes, "offset": offset, "page_size": holds.PAGE_SIZE}
 
 
 def consumers(sources: Sources, query: Fields) -> Context:

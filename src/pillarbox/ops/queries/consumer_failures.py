@@ -259,14 +259,18 @@ def lock_rows(connection: Connection, consumer: str, event_ids: Sequence[str]) -
 # Holds
 
 
-def find_holds(connection: Connection, consumer: str, limit: int) -> tuple[list[int], int]:
-    """Return the hashes of the oldest holds, and the number of all holds."""
+def find_holds(connection: Connection, consumer: str, limit: int, offset: int = 0) -> tuple[list[int], int]:
+    """Return a page of hashes in the order of `holds.read_holds`, and the number of all holds."""
     # A dead letter without a key also has a row in `pillarbox_inbox_hold`, but nothing can wait behind it.
     can_block = or_(_hold.due_at.is_not(None), _hold.key_hash < UNORDERED)
     conditions = HOLD_CONSUMER.in_([consumer]), can_block
-    oldest = select(_hold.key_hash).where(*conditions).order_by(_hold.since, _hold.key_hash).limit(limit)
+    in_hold = _parked.key_hash == _hold.key_hash, _parked.consumer == _hold.consumer
+    second_event = with_index(select(_parked.key_hash), inbox_parked).where(*in_hold).offset(1).limit(1)
+    order = second_event.scalar_subquery().is_(None), _hold.since, _hold.key_hash
 
-    hashes = list(connection.scalars(oldest))
+    hashes = list(
+        connection.scalars(select(_hold.key_hash).where(*conditions).order_by(*order).offset(offset).limit(limit))
+    )
     total = connection.scalar(select(func.count()).where(*conditions)) or 0
     return hashes, total
 

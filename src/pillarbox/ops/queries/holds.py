@@ -41,13 +41,21 @@ class HeldKey(NamedTuple):
     consumer: str | None = None
 
 
-def read_holds(connection: Connection, destination: str | None, limit: int, key: str | None = None) -> list[HeldKey]:
-    """Return the oldest holds, optionally only those of a destination or those that block a key."""
+def read_holds(
+    connection: Connection, destination: str | None, limit: int, key: str | None = None, offset: int = 0
+) -> list[HeldKey]:
+    """Return the holds, optionally only those of a destination or those that block a key.
+
+    Those with events behind their head come first, and then the oldest.
+    """
+    in_hold = (_parked[column.name] == column for column in _PRIMARY_KEY)
+    behind = with_index(select(_parked.id), outbox_parked).where(*in_hold, _parked.state + "" == "HELD")
     query = (
         select(*_hold, outbox_event.c.event_id, outbox_event.c.event_key)
         .select_from(outbox_hold.outerjoin(outbox_event, outbox_event.c.id == _hold.head_id))
         .where(*_filter_conditions(connection, destination, key))
-        .order_by(_hold.since, *_PRIMARY_KEY)
+        .order_by(behind.limit(1).scalar_subquery().is_(None), _hold.since, *_PRIMARY_KEY)
+        .offset(offset)
         .limit(limit)
     )
     return [_to_held_key(row, _count_waiting(connection, row)) for row in connection.execute(query).all()]

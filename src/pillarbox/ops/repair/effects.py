@@ -40,7 +40,7 @@ class Decision:
             raise ConfigError("A decision needs the operator's name and a reason.", fix="Pass --by and --reason.")
 
         try:
-            json.loads(self.answer or "null")
+            json.dumps(json.loads(self.answer or "null"), allow_nan=False)  # Python alone accepts NaN and Infinity.
         except (ValueError, RecursionError) as error:
             fix = 'Write it like {"id": 7} or "paid". In a shell, enclose it in single quotes.'
             raise InvalidEventError(f"The result is not valid JSON: {error}.", fix=fix) from error

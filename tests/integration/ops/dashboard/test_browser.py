@@ -281,7 +281,10 @@ def test_page_refreshes_in_place_pauses_when_hidden_and_shows_when_it_is_stale(
     page.evaluate("delete document.hidden")
     page.context.set_offline(True)
     page.wait_for_selector("#offline")
+    assert page.title() == "No connection"
     page.context.set_offline(False)
+    page.wait_for_selector("#offline", state="hidden")
+    assert page.title() != "No connection"
     page.set_extra_http_headers({"x-user": ""})
     page.wait_for_selector("#expired")
 

@@ -51,7 +51,10 @@ def test_an_event_that_waits_for_stopped_consumers_differs_from_a_handled_one(
     consume(dashboard, "mail")
     publish(dashboard, "waiting")
 
-    assert list_labels(dashboard) == [("plain", "sent"), ("good", "handled by mail"), ("good", "handled by stock")]
+    assert list_labels(dashboard) == [
+        *[("plain", "sent"), ("warning", "waiting for mail"), ("warning", "waiting for stock")],
+        *[("good", "handled by mail"), ("good", "handled by stock")],
+    ]
     assert find_states(dashboard, inline) == [("SENT", {}), ("HANDLED", {"mail": "HANDLED", "stock": "HANDLED"})]
 
 

@@ -185,4 +185,106 @@ def test_events_before_a_start_at_the_latest_one_are_skipped_and_not_missed(
         dashboard.open(f"event?id={later}").assert_text("not yet handled by mail")
 
 
+def test_the_audit_log_lists_a_command_beside_a_similar_action_of_the_dashboard(
+    dashboard: DashboardHarness, inline: Inline
+) -> None:
+    dashboard.shop.park(*(parked_event(f"first-{n}", None, "KeyError: 'sku'") for n in range(5)))
+    dashboard.open("failures").click("Discard…").send(number="5", reason="test")
+    dashboard.shop.park(*(parked_event(f"second-{n:02}", None, "KeyError: 'sku'") for n in range(99)))
+    dashboard.open("failures").click("Discard…").assert_text("which may have covered other events")
+    inline.run("failures", "discard", "--all", "--yes", "--by", "ann", "--reason", "test", env=dashboard.shop.env)
+
+    log = dashboard.open("log").assert_text("Discarded 5 events", "Discarded 99 events")
+
+    log.assert_text("KeyError (first-0, first-1, first-2 +2)", "second-00, second-01, second-02 +96")
+    assert log.text.count("Discarded") == 2
+
+
+@pytest.mark.parametrize(
+    "body", [b'{"n": 2, "oops"', b'{"n": 2}{"n": 3}', b'{"n": 2}' * 1_000, b'{"n": "\xff"}'], ids=len
+)
+def test_a_malformed_payload_is_not_shown_as_valid_json(dashboard: DashboardHarness, body: bytes) -> None:
+    dashboard.shop.park(parked_event("a", None, "MalformedMessageError: invalid JSON", body=body))
+
+    form = dashboard.open("failures").click("Replay…").assert_text("it is not a valid JSON object or array")
+
+    assert '"n"' not in form.text
+
+
+def test_every_page_mentions_a_consumer_that_has_just_stopped(dashboard: DashboardHarness) -> None:
+    report_once(dashboard, "stock", "orders")
+    with create_consumer(dashboard, "mail", "orders").start(60) as mail, dashboard.relay().running():
+        (event_id,) = dashboard.add("a")
+        mail.wait_until(lambda: mail.stats.acknowledged == 1, timeout=60)
+        wait_until(lambda: dashboard.states() == {"SENT": 1})
+
+        overview = dashboard.open().assert_text("stock orders not running")
+        assert "no action is needed" not in overview.text
+        assert 'class="tick"' not in overview.response.text
+        assert "waiting for mail" not in overview.go("events").assert_text("handled by mail waiting for stock").text
+        overview.go(f"event?id={event_id}").assert_text("Consumer stock is not running")
+
+        dashboard.shop.park(parked_event("dead", None, "KeyError"))
+        overview.go("failures").click("Replay…").assert_text("Will it work now? not yet The consumer is not running")
+
+
+def test_an_event_says_that_it_waits_for_a_paused_consumer(dashboard: DashboardHarness, inline: Inline) -> None:
+    with create_consumer(dashboard, "stock", "orders").start(60):
+        assert inline.run("pause", "stock", "--reason", "test", env=dashboard.shop.env).code == 0
+        (event_id,) = dashboard.add("a")
+        dashboard.relay().run(until_empty=True)
+
+        wait_until(lambda: "waiting for stock" in dashboard.open("events").text, interval=0.5)
+        dashboard.open(f"event?id={event_id}").assert_text("Consumer stock is paused")
+
+
+def test_the_last_handled_event_can_be_a_replayed_one(dashboard: DashboardHarness) -> None:
+    dashboard.add("old", payload={"poison": "no"})
+    dashboard.add("new")
+    dashboard.relay().run(until_empty=True)
+    with dashboard.consumer().start(60) as running:
+        running.wait_until(lambda: running.stats.acknowledged == 2, timeout=60)
+        dashboard.shop.execute("UPDATE pillarbox_inbox_event SET applied_at = '2020-01-01 00:00:00.000000'")
+        dashboard.fixed = True
+        dashboard.open("failures").click("Replay…").send().assert_text("the consumer handled it")
+
+    assert "2020-01-01" not in dashboard.open("consumers").text
+
+
+@on_servers
+def test_the_keys_that_hold_events_come_first_and_the_others_have_pages(dashboard: DashboardHarness) -> None:
+    keys = [f"key-{n}." for n in range(30)]
+    dashboard.block(*keys)
+    dashboard.block("last-in-relay", behind=2)
+    dashboard.shop.park(*(parked_event(key, key, "KeyError") for key in keys))
+    dashboard.shop.park(parked_event("a", "last-in-stock", "KeyError"), parked_event("b", "last-in-stock"))
+
+    first = dashboard.open("waiting").assert_text("last-in-relay", "last-in-stock")
+    second = first.click("Next keys").assert_text("Previous keys")
+
+    assert {(first.text + second.text).count(key) for key in keys} == {2}
+    assert "Next keys" not in second.text
+    assert first.go("waiting?offset=-1").status == 400
+    filtered = first.go("waiting?key=A").assert_text("Only the key A is shown", "The relay does not hold this key")
+    assert "holds no key" not in filtered.text
+
+
+def test_a_database_without_tables_gets_no_advice_about_other_inboxes(
+    dashboard: DashboardHarness, tmp_path: Path
+) -> None:
+    (tmp_path / "empty.db").touch()
+
+    for screen in ("now", "consumers"):
+        page = dashboard.open(screen, database=f"sqlite:///{tmp_path / 'empty.db'}")
+        assert "--inbox URL" not in page.text
+        assert 'class="fresh failed"' in page.response.text
+
+
+def test_a_form_refuses_nan_as_json_and_an_empty_selection_leads_back(dashboard: DashboardHarness) -> None:
+    dashboard.add_effect_in_doubt(str(uuid4()))
+
+    dashboard.open("consumers").click("Resolve…").send(verdict="done", answer="NaN").assert_text("not valid JSON")
+    dashboard.open("discard?selected=1&to=orders").click("Go back").assert_text("No failed events")
+
+
 def ignore(event: Received) -> None: ...

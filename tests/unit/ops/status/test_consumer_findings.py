@@ -8,17 +8,21 @@ import pytest
 
 from pillarbox.brokers import Subscription
 from pillarbox.core.inbox.heartbeats import Heartbeat, Minute, Report, RunningHandler
+from pillarbox.core.inbox.pauses import Pause
+from pillarbox.core.retention.consumer_delays import Delay
 from pillarbox.ops.dashboard.pipeline import build_pipeline
 from pillarbox.ops.queries.consumer_health import ParkedFacts, ParkedGroup, combine
 from pillarbox.ops.queries.findings import Finding
-from pillarbox.ops.queries.snapshot import Facts
+from pillarbox.ops.queries.paused_consumers import PausedConsumer
+from pillarbox.ops.queries.snapshot import Facts, RetentionFacts
 from pillarbox.ops.status.coverage import list_not_checked
 from pillarbox.ops.status.diagnose.consumers import check_consumer_health
+from pillarbox.ops.status.diagnose.retention import check_table_growth
 from pillarbox.ops.status.monitor import Status
 
 
 def beat(age: float = 1.0, name: str = "stock", database: str = "shop", **report: Any) -> Heartbeat:
-    defaults = {"broker": "kafka", "sources": ["orders"], "uptime": 600.0}
+    defaults = {"broker": "kafka", "sources": ["orders"], "uptime": 600.0, "ready_seconds": 600.0}
     return Heartbeat(name, f"host-{age}", age, Report(**defaults | report), database)
 
 
@@ -38,6 +42,9 @@ SLOW: dict[str, Any] = {"time_limited": RunningHandler("event 1", "orders", 25.0
 CASES = {
     "restart of the only instance": ([beat(15, stopped=True)], group(0, 40, 15), ""),
     "killed instance that the broker still lists": ([beat(40), beat()], group(2), ""),
+    "old membership after an outage": ([beat(ready_seconds=5.0)], group(2), ""),
+    "two more members after an outage": ([beat(ready_seconds=5.0)], group(3), "consumer-shared critical"),
+    "second member long after an outage": ([beat(ready_seconds=90.0)], group(2), "consumer-shared critical"),
     "stopped instance that failed to leave": ([beat(15, stopped=True), beat()], group(2), ""),
     "stopped instance in a cached answer": ([beat(2, stopped=True), beat()], group(2), ""),
     "restart of a consumer with another database": ([], group(0, 40, 15), ""),
@@ -169,6 +176,22 @@ def test_the_stage_where_parked_events_wait_shows_their_number(cause: str) -> No
     stages = build_pipeline(Status([finding], {}, frozenset(), facts))
 
     assert [(stage.label, stage.value) for stage in stages if stage.is_waiting] == [("Handlers", "30 events")]
+
+
+@pytest.mark.parametrize(
+    ("is_paused", "age", "command"),
+    [(True, 900, "runbook consumer-paused"), (False, 1, "runbook consumer-behind"), (False, 900, "retire stock")],
+)
+def test_pruning_offers_to_retire_neither_a_paused_nor_a_running_consumer(
+    is_paused: bool, age: float, command: str
+) -> None:
+    pause = Pause("stock", datetime.now(UTC), "ann", "a migration")
+    paused = {"stock": PausedConsumer({"shop": pause}, [])} if is_paused else {}
+    retention = RetentionFacts(keep=60, error="", oldest_age=900, delays=[Delay("stock", 900)])
+
+    (finding,) = check_table_growth(replace(facts_of([beat(age)], None), retention=retention, paused=paused))
+
+    assert [command in each for each in finding.commands] == [True]
 
 
 @pytest.mark.parametrize(("handled", "is_idle"), [(0, True), (120, False)])

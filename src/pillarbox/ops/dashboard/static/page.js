@@ -63,6 +63,7 @@ document.addEventListener("htmx:afterRequest", ({ detail: { xhr } }) => {
   select("#expired").hidden = !expired;
   select("#offline").hidden = ok || expired;
   root.classList.toggle("stale", !ok);
+  if (!ok) document.title = select("#offline").dataset.title; // the next successful refresh replaces it
   if (findings().replace(/[\d,.]/g, "") !== announced.replace(/[\d,.]/g, "")) select("#announcement").textContent = announced = findings();
 });
 
