@@ -88,6 +88,7 @@ class Allowance(NamedTuple):
 ALL_PARKED = Allowance(2 * PARKED_EVENTS, "reads a consumer's parked events, which `max_parked` limits")
 ALL_CONSUMER_HOLDS = Allowance(2 * SIZE, "reads a consumer's holds, which `max_parked` limits")
 ALL_RELAY_HOLDS = Allowance(2 * SIZE + MAX_ROWS, "reads the keys that are held now, which a relay also keeps in memory")
+RANKED_HOLDS = Allowance(4 * SIZE + MAX_ROWS, "looks up whether an event waits in each hold, to list those holds first")
 ONE_HELD_KEY = Allowance(SIZE + MAX_ROWS, "shows an operator how many events one key holds now")
 ONE_PARTITION = Allowance(SIZE // 2, "reads one partition's parked rows, only while a whole destination is held")
 
@@ -100,13 +101,13 @@ EXCEPTIONS = {
     "ops.queries.parked_health:_read_groups": ALL_PARKED,
     "ops.queries.parked_health:read_page": Allowance(3 * PARKED_EVENTS, "SQLite sorts a consumer's parked events"),
     "core.inbox.claims:Claimant._select_scheduled": ALL_CONSUMER_HOLDS,
-    "ops.queries.consumer_failures:find_holds": ALL_CONSUMER_HOLDS,
+    "ops.queries.consumer_failures:find_holds": RANKED_HOLDS,
     "ops.queries.consumer_failures:list_consumers": ALL_CONSUMER_HOLDS,
     "ops.queries.inbox:list_consumers": ALL_CONSUMER_HOLDS,
     "core.relay.repair.unsent:replace_errors": ALL_RELAY_HOLDS,
     "core.relay.sql.parked:load_holds": ALL_RELAY_HOLDS,
     "ops.queries.holds:count_holds": ALL_RELAY_HOLDS,
-    "ops.queries.holds:read_holds": ALL_RELAY_HOLDS,
+    "ops.queries.holds:read_holds": RANKED_HOLDS,
     "core.relay.repair.failures:count_held": ONE_HELD_KEY,
     "ops.queries.holds:_count_waiting": ONE_HELD_KEY,
     "core.relay.sql.parked:remove_empty_holds": ONE_PARTITION,
