@@ -78,6 +78,11 @@ def groups(kafka_admin: AdminClient, make_topic: MakeTopic) -> Iterator[ProxiedG
     groups.proxy.close()
 
 
+def test_a_group_that_no_pillarbox_consumer_has_used_belongs_to_another_client(groups: ProxiedGroups) -> None:
+    subscriptions = groups.query().subscriptions
+    assert {item.consumer: item.is_other_client for item in subscriptions} == {groups.stock: False, groups.other: True}
+
+
 def test_moved_coordinator_of_another_group_does_not_hide_our_lag(groups: ProxiedGroups) -> None:
     groups.intercept_offsets(groups.other, lambda request: request.misroute())
 
