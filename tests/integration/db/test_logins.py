@@ -11,10 +11,11 @@ from typing import Any, NamedTuple
 import psycopg
 import pymysql
 import pytest
-from sqlalchemy import URL, Engine, create_engine, event, make_url, text
+from psycopg_pool import ConnectionPool
+from sqlalchemy import URL, Engine, NullPool, create_engine, event, make_url, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from pillarbox import Event, Outbox, install, relay_for
+from pillarbox import Consumer, Event, Outbox, install, relay_for
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.errors import AccessDeniedError, ConfigError
 from services.own_postgres import own_postgres
@@ -127,6 +128,38 @@ def test_a_relay_uses_the_credentials_of_a_mysql_application_engine(
     relay = relay_for(engine, f"database+sqlite:///{tmp_path / 'log.db'}")
     relay.run(until_empty=True)
     assert relay.stats.sent == 1
+
+
+def test_PB_001_an_engine_that_borrows_from_psycopgs_pool_is_refused_before_it_is_changed(postgres_url: str) -> None:
+    install(postgres_url)
+    dsn = make_url(postgres_url).set(drivername="postgresql").render_as_string(hide_password=False)
+    with ConnectionPool(dsn, min_size=1, close_returns=True) as pool:
+        engine = create_engine(postgres_url, poolclass=NullPool, creator=pool.getconn)
+        consumer = Consumer("stock", database=engine, broker="database", sources=["orders"])
+        consumer.on("order.created")(lambda event: None)
+
+        for start in (relay_for(engine, MemoryPublisher()).run, consumer.start):
+            with pytest.raises(ConfigError, match="pool outside SQLAlchemy"):
+                start()
+
+        with pool.connection() as connection:
+            assert (type(connection), connection.autocommit) == (psycopg.Connection, False)
+
+
+@pytest.mark.matrix("each_combination")
+def test_a_creator_is_refused_only_if_its_connections_outlast_close(database_url: str) -> None:
+    if database_url.startswith("sqlite"):
+        pytest.skip("Pillarbox does not borrow an SQLite engine's creator")
+    pooled = create_engine(database_url)
+    args, kwargs = pooled.dialect.create_connect_args(pooled.url)
+
+    opening = create_own_engine(create_engine(database_url, creator=lambda: pooled.dialect.connect(*args, **kwargs)))
+    opening.connect().close()
+    opening.dispose()
+
+    with pytest.raises(ConfigError, match="pool outside SQLAlchemy"):
+        create_own_engine(create_engine(database_url, creator=pooled.raw_connection)).connect()
+    pooled.dispose()
 
 
 def test_PB_008_a_password_masked_by_str_is_named_as_the_cause(postgres: Server) -> None:

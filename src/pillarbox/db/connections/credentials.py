@@ -10,7 +10,9 @@ from __future__ import annotations
 import inspect
 import ssl
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from weakref import WeakSet
 
 from sqlalchemy import URL, Engine, event
 from sqlalchemy.exc import MissingGreenlet
@@ -35,6 +37,7 @@ SYNC_EQUIVALENTS: Final = {
     "aiosqlite": "sqlite",
 }
 _SSL_MODES: Final = {True: "verify-full", False: "disable"}
+_engines_without_outside_pool: Final = WeakSet[Engine]()  # The check costs a connection, so it runs once.
 
 
 def url_of(database: Database) -> URL | str:
@@ -88,6 +91,11 @@ def copy_credentials(engine: Engine, application_engine: Engine | AsyncEngine, o
             ) from error
 
         if not isinstance(resolved, Mapping):  # It is an open connection, not connect arguments.
+            if source_engine not in _engines_without_outside_pool:
+                _close_or_refuse(resolved)
+                _engines_without_outside_pool.add(source_engine)
+                resolved = resolve_credentials(source_engine, record)
+
             _configure_open_connection(resolved, engine.dialect.driver, record, overrides)
             return resolved
 
@@ -146,6 +154,20 @@ def read_fixed_arguments(database: Database) -> dict[str, Any] | None:
 def _omit_url_arguments(engine: Engine, kwargs: Mapping[str, Any]) -> dict[str, Any]:
     _, from_url = engine.dialect.create_connect_args(engine.url)
     return {name: value for name, value in kwargs.items() if name not in from_url or from_url[name] != value}
+
+
+def _close_or_refuse(connection: Any) -> None:
+    """Close a connection that is still unchanged. Raise ConfigError if that has only returned it to a pool."""
+    connection.close()
+    with suppress(Exception):  # A pool's proxy may raise anything once it has returned its connection.
+        if connection.closed if hasattr(connection, "closed") else not connection.open:  # MySQL's drivers have `open`.
+            return
+
+    raise ConfigError(
+        "The engine takes its connections from a pool outside SQLAlchemy, so close() does not end them. Your"
+        " application would get Pillarbox's connections back, with autocommit and Pillarbox's timeouts.",
+        fix="Use SQLAlchemy's own pool: create the engine from a URL, or let its creator open a new connection.",
+    )
 
 
 def _configure_open_connection(
