@@ -66,6 +66,18 @@ def update(
         )
 
 
+def record_start(connection: Connection, consumer: str, event_type: str) -> None:
+    """Make `has_started` true even if the consumer has only Pillarbox's own handlers, which are not recorded."""
+    event_types.ensure_row(connection, consumer, event_type)
+    row = "consumer = ? AND event_type = ? AND handlers IS NULL"
+    execute(connection, f"UPDATE pillarbox_inbox_event_type SET handlers = ? WHERE {row}", "{}", consumer, event_type)
+
+
+def has_started(connection: Connection, consumer: str) -> bool:
+    sql = "SELECT 1 FROM pillarbox_inbox_event_type WHERE consumer = ? AND handlers IS NOT NULL LIMIT 1"
+    return execute(connection, sql, consumer).first() is not None
+
+
 def read_succeeded(connection: Connection, consumer: str) -> set[HandlerKey]:
     """Return the handlers without a transaction that have succeeded for an event that is still parked."""
     sql = """

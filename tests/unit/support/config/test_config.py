@@ -149,6 +149,7 @@ def test_every_setting_can_be_given_in_the_environment(tmp_path: Path) -> None:
         "retention.by_relay": "false",
         "retention.archive": "table",
         "retention.minimal_row_image": "true",
+        "consumer.allow_unknown_members": "true",
         "relay.max_in_flight_bytes": "1048576",
     }
     rest = dict.fromkeys(set(setting_keys()) - set(values), "7")
