@@ -21,10 +21,11 @@ from pillarbox.db.application.database_argument import ApplicationDatabase, call
 from pillarbox.db.application.outer_transactions import OuterTransaction, find_outer_transaction
 from pillarbox.db.connections.credentials import Database, url_of
 from pillarbox.db.connections.engines import create_own_engine
+from pillarbox.db.connections.pooler import leads_to_pooler
 from pillarbox.db.connections.sharing import database_key
 from pillarbox.db.connections.sqlite import is_in_memory
 from pillarbox.db.connections.transactions import MAX_TRIES, Transactions
-from pillarbox.db.dialects import dialect_of
+from pillarbox.db.dialects import POSTGRES, dialect_of
 from pillarbox.db.urls import parse_url
 from pillarbox.errors import ConfigError, DatabaseBusyError
 from pillarbox.guards.handling.scope import separate_transaction
@@ -43,13 +44,28 @@ class _Pool:
     """The connections of one process to one database. They are closed when no ``Effects`` object uses them."""
 
     def __init__(self, database: Database) -> None:
-        engine = create_own_engine(database, pool_size=POOL_SIZE)
+        self._engine = create_own_engine(database, pool_size=POOL_SIZE)
+        self._transactions = self._prepare(self._engine)
+        self._behind_pooler: Transactions | None = None  # Set until the server has shown whether it is needed.
+        if dialect_of(self._engine) is POSTGRES:
+            self._behind_pooler = self._prepare(create_own_engine(database, pool_size=1, overflow=POOL_SIZE - 1))
+
+    def get_transactions(self) -> Transactions:
+        """The first call connects. Behind a pooler in session mode, each idle connection would keep one of its pool."""
+        behind_pooler = self._behind_pooler
+        if behind_pooler and self._transactions.read(leads_to_pooler):
+            self._transactions = behind_pooler
+            self._engine.dispose()
+
+        self._behind_pooler = None
+        return self._transactions
+
+    def _prepare(self, engine: Engine) -> Transactions:
         if test_mode.is_enabled():  # An idle connection would prevent the test from dropping its database.
             event.listen(engine, "checkin", _close_connection)
 
-        tries = MAX_TRIES if dialect_of(engine).has_server else _SQLITE_TRIES
-        self.transactions = Transactions(engine, tries=tries)
         weakref.finalize(self, _dispose_in_process, engine, os.getpid())
+        return Transactions(engine, tries=MAX_TRIES if dialect_of(engine).has_server else _SQLITE_TRIES)
 
 
 def _close_connection(_driver_connection: object, entry: ConnectionPoolEntry) -> None:
@@ -62,6 +78,12 @@ def _dispose_in_process(engine: Engine, process_id: int) -> None:
 
 
 _pools: Final = weakref.WeakValueDictionary[tuple[int, Hashable], _Pool]()
+_databases: Final[weakref.WeakSet[EffectDatabase]] = weakref.WeakSet()
+
+
+def has_effects() -> bool:
+    """Return whether this process has an ``Effects`` object, so that its handlers may need a second connection."""
+    return bool(_databases)
 
 
 class EffectDatabase:
@@ -70,6 +92,7 @@ class EffectDatabase:
     def __init__(self, database: ApplicationDatabase) -> None:
         self._argument = database if callable(database) else database_of(database)
         self._pool: _Pool | None = None  # This reference keeps the pool open between transactions.
+        _databases.add(self)
 
     def read(self, work: Callable[[Connection], T]) -> T:
         if in_greenlet():  # The caller is async, and its event loop must keep running.
@@ -109,7 +132,7 @@ class EffectDatabase:
         if pool is None:
             pool = _pools.setdefault(key, _Pool(database))
         self._pool = pool
-        return pool.transactions
+        return pool.get_transactions()
 
 
 def _require_no_transaction(engine: Engine) -> None:

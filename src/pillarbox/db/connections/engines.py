@@ -69,7 +69,12 @@ class Timeouts:
 
 
 def create_own_engine(
-    database: Database, *, pool_size: int = 4, timeouts: Timeouts | None = None, table_prefix: str = ""
+    database: Database,
+    *,
+    pool_size: int = 4,
+    overflow: int = 0,
+    timeouts: Timeouts | None = None,
+    table_prefix: str = "",
 ) -> Engine:
     """Create an engine for Pillarbox's own statements, such as those of a relay, a command or `Effects`.
 
@@ -78,7 +83,8 @@ def create_own_engine(
     Args:
         database: A URL or an application's engine. Only the engine's credentials are used, not its pool or settings.
             If the URL has an async driver or does not name a driver, PyMySQL or psycopg is used.
-        pool_size: The maximum number of connections.
+        pool_size: The maximum number of connections that stay open.
+        overflow: How many more connections a server gets while those are in use.
         timeouts: Defaults to ``Timeouts()``.
         table_prefix: The prefix of the outbox that this engine is used for.
 
@@ -94,7 +100,7 @@ def create_own_engine(
     url = with_sync_driver(url_of(database))
     timeouts = timeouts or Timeouts()
     if url.get_backend_name() != "sqlite":
-        engine = _create_server_engine(database, url, pool_size, timeouts)
+        engine = _create_server_engine(database, url, timeouts, pool_size=pool_size, overflow=overflow)
     elif is_in_memory(url):
         raise InvalidUrlError(
             f"A relay cannot share the in-memory database {mask_database_url(url)}.",
@@ -115,7 +121,7 @@ def create_own_engine(
     return engine
 
 
-def _create_server_engine(database: Database, url: URL, pool_size: int, timeouts: Timeouts) -> Engine:
+def _create_server_engine(database: Database, url: URL, timeouts: Timeouts, *, pool_size: int, overflow: int) -> Engine:
     is_postgres = url.get_backend_name() == "postgresql"
     if is_postgres:
         defaults = _postgres_connect_args(url, timeouts)
@@ -133,7 +139,7 @@ def _create_server_engine(database: Database, url: URL, pool_size: int, timeouts
         isolation_level="READ COMMITTED",
         hide_parameters=True,  # Error messages are logged, and must not contain the contents of events.
         pool_size=pool_size,
-        max_overflow=0,
+        max_overflow=overflow,
         pool_timeout=timeouts.statement,
         pool_recycle=recycle_seconds,
         connect_args=connect_args,
