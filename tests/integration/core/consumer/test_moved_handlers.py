@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import re
 import shlex
+import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -510,3 +512,52 @@ def test_the_command_refuses_a_move_that_would_still_repeat_or_skip_events(shop:
     shop.deploy(billing=["bill", "points"], atomic=False)
     shop.add(6)
     shop.finish(7)
+
+
+class Projector:
+    def __init__(self, table: str, handled: dict[str, list[int]]) -> None:
+        self.table = table
+        self.handled = handled
+        self.started_at = time.monotonic()
+
+    def handle(self, event: Received) -> None:
+        self.handled[self.table].append(event.payload)
+
+
+def project(table: str, handled: dict[str, list[int]], event: Received) -> None:
+    handled[table].append(event.payload)
+
+
+@pytest.mark.parametrize("kind", ["object", "partial"])
+def test_processes_may_share_a_handlers_name_if_its_settings_differ_but_a_renamed_consumer_is_refused(
+    shop: Shop, kind: str
+) -> None:
+    def deploy(name: str, table: str, *event_types: str) -> None:
+        shop.deploy(**{name: []})
+        for event_type in event_types:
+            handler = (
+                Projector(table, shop.handled).handle if kind == "object" else partial(project, table, shop.handled)
+            )
+            shop.consumers[name].on(event_type)(handler)
+
+    shop.add(1)
+    for event_types in ["placed"], ["placed", "paid"]:
+        for table in "search", "reports":
+            deploy(table, table, *event_types)
+            shop.work_until(partial(shop.handled.get, table))
+
+    deploy("finder", "search", "placed")
+    assert shop.refused("finder")[1:3] == ["search", "finder"]
+    assert shop.handled == {"search": [1], "reports": [1]}
+
+
+def test_processes_that_share_a_function_on_purpose_are_not_refused_again_for_a_new_type(shop: Shop) -> None:
+    shop.add(1)
+    shop.deploy(stock=["reserve"])
+    shop.work_until(lambda: shop.handled["reserve"])
+    shop.deploy(audit=["reserve"])
+    assert shop.run(*shop.refused("audit"), "--without-records").code == 0
+
+    for name in "stock", "audit":
+        shop.deploy(**{name: ["reserve:placed,paid"]})
+        shop.work_until(lambda name=name: name == "stock" or shop.handled["reserve"] == [1, 1])

@@ -24,6 +24,7 @@ from sqlalchemy import Connection
 
 from pillarbox.core.consumer.coordination.context import WATCH_SECONDS, ConsumerContext
 from pillarbox.core.consumer.coordination.monitoring import LoopState, event_age
+from pillarbox.core.consumer.coordination.moved_handlers import digest_handlers
 from pillarbox.core.consumer.reporting.error_reporting import is_from_server
 from pillarbox.core.consumer.settings import FailurePolicy
 from pillarbox.core.inbox import heartbeats, pauses
@@ -131,6 +132,7 @@ class Sampler:
         self.fatal_error = ""  # The error that has ended the run, if any.
         self._runtime = runtime
         self._offers_workers = offers_workers
+        self._handler_digests = digest_handlers(runtime.handlers)
         self._stop_flag = runtime.stop_flag
         self._started_at = self._empty_at = self._healthy_at = self._unready_at = now
         self._state = LoopState(None, [])
@@ -228,6 +230,7 @@ class Sampler:
             dropped_types=runtime.unknown_types.count_dropped(),
             event_types=list(runtime.handlers),
             ignored=runtime.handlers.ignored,
+            handler_digests=self._handler_digests,
             all_atomic=runtime.handlers.all_atomic,
             any_atomic=runtime.handlers.any_atomic,
             borrows_without_transaction=runtime.borrows_without_transaction,
