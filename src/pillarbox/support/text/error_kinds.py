@@ -30,10 +30,17 @@ _SQL_VALUE: Final = re.compile(
 )
 """A parameter that the database quotes in its own message."""
 
-_MAY_VARY: Final = re.compile(r"[\d@]|[a-z][A-Z](?![a-z]{2})")
-"""A sign of a number, an address or a random ID. Such an ID may have no digit, but its capitals begin no syllables."""
+_MAY_VARY: Final = re.compile(
+    r"""
+    [\d@]  # A number, most IDs, or an email address. The others find a random ID that happens to have no digit:
+    | [a-z][A-Z](?![a-z]{2})  # xKfQmb, but not NoSuchKey
+    | [a-z]_[a-z]*[A-Z]  # req_Kfqmb
+    | [A-Z]{12}  # QXKZPTMBWRAD
+    """,
+    re.VERBOSE,
+)
 
-_WORD: Final = re.compile(r"\w+(?:(?:[.@-]|:(?=\d\d\b))\w+)*")  # A UUID, a version or a time is one word.
+_WORD: Final = re.compile(r"\w+(?:(?:[.@-]|(?<=\d):(?=\d\d\b))\w+)*")  # A UUID, a version or a time is one word.
 _MAX_KIND_WORDS: Final = 100  # A long error is cut before it is stored, at a place that depends on its IDs.
 
 

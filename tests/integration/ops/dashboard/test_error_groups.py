@@ -64,7 +64,7 @@ def test_the_command_shows_each_shared_code_and_discards_only_the_chosen_one(
     env = dashboard.shop.env
 
     listed = inline.run("failures", "list", "--group-by", "reason", env=env).out
-    preview = inline.run("failures", "discard", "--all", "--dry-run", "--reason", "test", env=env).err
+    preview = inline.run("failures", "discard", "--all", "--dry-run", "--reason", "test", env=env).out
     for shown in (listed, preview):
         assert "410 in 10, 503 in 6" in " ".join(shown.split())
 
@@ -123,7 +123,7 @@ def test_a_group_shows_its_different_texts_unless_they_are_hidden(dashboard: Das
     assert "bank" not in dashboard.open("failures", payloads="nobody").text
 
     preview = inline.run("failures", "discard", "--all", "--dry-run", "--reason", "test", env=dashboard.shop.env)
-    assert len(re.findall(r"2 x ValueError: bank \d", preview.err)) == 5
+    assert len(re.findall(r"2 x ValueError: bank \d", preview.out)) == 5
 
 
 def test_the_command_shows_every_error_however_many_there_are(dashboard: DashboardHarness, inline: Inline) -> None:
@@ -133,7 +133,7 @@ def test_the_command_shows_every_error_however_many_there_are(dashboard: Dashboa
 
     preview = inline.run("failures", "discard", "--all", "--dry-run", "--reason", "test", env=dashboard.shop.env)
 
-    assert set(re.findall(r"ApiError\d+: failed\.", preview.err)) == set(errors)
+    assert set(re.findall(r"ApiError\d+: failed\.", preview.out)) == set(errors)
 
 
 def test_a_card_keeps_its_id_when_a_larger_group_appears(dashboard: DashboardHarness) -> None:

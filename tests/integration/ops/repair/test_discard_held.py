@@ -35,7 +35,7 @@ def test_all_events_of_one_key_are_discarded_after_a_preview(shop: Shop, inline:
     shop.park(parked_event("pending", "gone"), consumer="busy")  # Nothing has failed in this consumer.
 
     preview = inline.run(*DISCARD, "--dry-run", env=shop.env)
-    assert "230 held events of order.created in stock on orders" in preview.err
+    assert "230 held events of order.created in stock on orders" in preview.out
     assert "231 events match" in preview.out
     assert inline.run(*DISCARD, env=shop.env).code != 0  # It needs a confirmation.
     assert len(list_parked(shop)) == 234
