@@ -6,6 +6,7 @@ import asyncio
 import runpy
 from collections.abc import Callable
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import NewType
 
@@ -65,6 +66,20 @@ def test_a_file_that_is_imported_under_two_names_is_refused_but_its_copy_is_not(
     runpy.run_path(str(tmp_path / "copy.py"), {"consumer": consumer}, run_name="copy")
     with pytest.raises(InvalidHandlerError, match=r"'main\.reserve' is already registered .* '__main__\.reserve'"):
         runpy.run_path(str(tmp_path / "main.py"), {"consumer": consumer}, run_name="main")
+
+
+def test_a_class_that_inherits_its_handler_is_refused_under_a_second_module_name(
+    consumer: Consumer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "notifying").mkdir()
+    (tmp_path / "notifying" / "sms.py").write_text("from notifier import Notifier\nclass Sms(Notifier): ...")
+    (tmp_path / "notifier.py").write_text("class Notifier:\n    def handle(self, event): ...")
+    for folder in (tmp_path, tmp_path / "notifying"):
+        monkeypatch.syspath_prepend(folder)
+
+    consumer.on("placed")(import_module("notifying.sms").Sms().handle)
+    with pytest.raises(InvalidHandlerError, match="already registered"):
+        consumer.on("placed")(import_module("sms").Sms().handle)
 
 
 def test_subclasses_that_inherit_a_method_are_different_handlers(consumer: Consumer) -> None:

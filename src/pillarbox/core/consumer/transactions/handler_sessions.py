@@ -99,6 +99,9 @@ class HandlerSessions:
 
             return get_connection(bind_arguments, *args, **kwargs)
 
+        # Existing code expects `get_bind()` and `bind` to be an engine.
+        engine = guard.connection.engine
+        vars(guard.connection).update(name=engine.name, url=engine.url)
         vars(session).update(get_bind=get_bind, connection=connection)
         if not session.in_transaction():
             session.begin()
