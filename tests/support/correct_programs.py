@@ -45,21 +45,27 @@ class Programs(list[Callable[..., object]]):
         return program
 
 
-def run_handlers(url: str, consumer: Consumer, programs: Sequence[Callable[..., object]]) -> dict[str, str]:
+def run_handlers(
+    url: str, consumer: Consumer, programs: Sequence[Callable[..., object]], topic: str = "programs"
+) -> dict[str, str]:
     """Run each program as the handler of one event. Return its error, or an empty string if its event was applied."""
     engine = create_engine(url, poolclass=NullPool)
     with engine.begin() as connection:
         for program in programs:
             consumer.on(program.__name__)(program)
-            Outbox().add(connection, Event({}, type=program.__name__), to="programs")
+            Outbox().add(connection, Event({}, type=program.__name__), to=topic)
 
     relay_for(url, "database", retention=None).run(until_empty=True)
     with consumer.start() as running:
         running.wait_until(lambda: running.stats.applied + running.stats.dead >= len(programs), 90)
 
     with engine.connect() as connection:
-        errors = dict(connection.execute(text("SELECT event_type, error FROM pillarbox_inbox_parked")).all())
-        applied = connection.scalar(text("SELECT COUNT(applied_at) FROM pillarbox_inbox_event"))
+        own = {"name": consumer.name}
+        parked = text("SELECT event_type, error FROM pillarbox_inbox_parked WHERE consumer = :name")
+        errors = dict(connection.execute(parked, own).all())
+        applied = connection.scalar(
+            text("SELECT COUNT(applied_at) FROM pillarbox_inbox_event WHERE consumer = :name"), own
+        )
 
     assert applied + len(errors) == len(programs)
     return {program.__name__: errors.get(program.__name__, "") for program in programs}

@@ -1,31 +1,72 @@
-"""Count the events of an ``atomic`` block, and keep the server from separating them from the block's other writes.
+"""Run the rules on Django's connections.
 
-The guard must also see the statements before the first ``add``, so every process imports this module. It therefore
+The history must include the statements before the first ``add``, so every process imports this module. It therefore
 must not import SQLAlchemy.
 """
 
 from __future__ import annotations
 
 import os
-from contextlib import closing
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
-from django.db import DatabaseError
+from django.db import Error
+from django.db.transaction import TransactionManagementError
 
-from pillarbox.db.transaction_ends import (
-    ROLLS_BACK_ON_TIMEOUT_SQL,
-    RollbackScope,
-    commits_or_rolls_back,
-    ends_mysql_transaction,
-    find_mysql_rollback_scope,
-)
-from pillarbox.errors import ImplicitCommitError
-from pillarbox.frameworks.django.private_django import is_test_case_block
+from pillarbox.errors import TransactionAbortedError
+from pillarbox.guards import rules
+from pillarbox.guards.adding.still_open import was_rolled_back_by_server
+from pillarbox.guards.history import After, History, WatchedConnection
+from pillarbox.guards.private_django import is_test_case_block
+from pillarbox.guards.statement import read_statement
 from pillarbox.support import faultpoints
 
 if TYPE_CHECKING:
-    from pillarbox.core.outbox.ordering import AddCall
+    from sqlalchemy import Engine
+
+_MYSQL_STATUS_IN_TRANS: Final = 1
+
+
+class BrokenAtomicError(TransactionAbortedError, TransactionManagementError):
+    """The ``atomic`` block will be rolled back because of an earlier error."""
+
+
+class _Watched(WatchedConnection):
+    aborted_error = BrokenAtomicError
+
+    def __init__(self, db: Any, find_engine: Callable[[Any], Engine | None]) -> None:
+        super().__init__(db.vendor)
+        self._db = db
+        self._find_engine = find_engine
+        self.is_between_transactions = True
+
+    @property
+    def connection(self) -> Any:
+        return self._db
+
+    @property
+    def driver(self) -> Any:
+        return self._db.connection
+
+    def find_engine(self) -> Engine | None:
+        return self._find_engine(self._db)
+
+    def is_autocommit(self) -> bool:
+        return bool(self._db.autocommit)
+
+    def is_open(self) -> bool | None:
+        if self.vendor == "postgresql":
+            return bool(self.driver.info.transaction_status)
+        if self.vendor == "sqlite":
+            return bool(self.driver.in_transaction)
+
+        status = getattr(self.driver, "server_status", None)  # PyMySQL has it, and mysqlclient does not.
+        return None if status is None else bool(status & _MYSQL_STATUS_IN_TRANS)
+
+    def wrapping_errors(self, _sql: str) -> AbstractContextManager[object]:
+        return self._db.wrap_database_errors  # type: ignore[no-any-return]
 
 
 def is_atomic(db: Any) -> bool:
@@ -34,61 +75,6 @@ def is_atomic(db: Any) -> bool:
     The block that a TestCase opens does not count, because it does not exist in production.
     """
     return bool(db.atomic_blocks) and not is_test_case_block(db.atomic_blocks[-1])
-
-
-@dataclass(frozen=True, slots=True)
-class TransactionTotals:
-    """The number and total size of the events that a transaction has added so far.
-
-    Each call of ``add_all`` registers a new instance as an ``on_commit`` callback. If a savepoint rolls back, Django
-    drops its callbacks, so the totals roll back too.
-    """
-
-    test_savepoint: str | None  # In a Django TestCase, the savepoint that counts as the transaction.
-    events: int
-    size: int
-    is_first: bool
-    add_calls: list[AddCall] = field(default_factory=list)  # This call, until the commit. Empty on SQLite.
-    task_ids: list[str] = field(default_factory=list)  # The Celery tasks that this call of `add_all` stored.
-
-    @classmethod
-    def after_adding(cls, db: Any, *, added_events: int, added_size: int) -> TransactionTotals:
-        # A TestCase wraps the test in atomic blocks. The first savepoint inside them counts as the transaction.
-        test_depth = sum(is_test_case_block(block) for block in db.atomic_blocks)
-        savepoint = db.savepoint_ids[test_depth - 1] if test_depth else None
-
-        callbacks = (callback for _, callback, _ in reversed(db.run_on_commit) if isinstance(callback, cls))
-        previous = next(callbacks, None)
-
-        events = 0
-        size = 0
-        if previous and previous.test_savepoint == savepoint:
-            events = previous.events
-            size = previous.size
-
-        return cls(savepoint, events=events + added_events, size=size + added_size, is_first=not events)
-
-    def __call__(self) -> None:
-        if self.is_first:
-            faultpoints.reach("outbox.after-commit")
-
-
-def record_task_id(db: Any, task_id: str) -> None:
-    """Note that the last call of ``add_all`` stored this task. A commit or a rollback removes the note."""
-    for _, callback, _ in reversed(db.run_on_commit):
-        if isinstance(callback, TransactionTotals):
-            callback.task_ids.append(task_id)
-            return
-
-
-def find_uncommitted_task_ids(db: Any) -> set[str]:
-    callbacks = [callback for _, callback, _ in db.run_on_commit if isinstance(callback, TransactionTotals)]
-    return {task_id for totals in callbacks for task_id in totals.task_ids}
-
-
-def record_process(connection: Any, **_: Any) -> None:
-    """Note which process has opened a connection. Django calls this for each new one."""
-    connection.pillarbox_pid = os.getpid()
 
 
 def can_commit_alone(db: Any) -> bool:
@@ -101,63 +87,99 @@ def can_commit_alone(db: Any) -> bool:
     return (db.autocommit or is_in_test_case) and not is_inherited
 
 
-def refuse_early_end(db: Any, statement: str) -> None:
-    """Refuse a statement that would end the transaction of an ``atomic`` block that has events (PB-023)."""
-    ends_transaction = ends_mysql_transaction if db.vendor == "mysql" else commits_or_rolls_back
-    if is_atomic(db) and ends_transaction(statement) and _has_events(db):
-        first_words = " ".join(statement.split()[:2])
-        raise ImplicitCommitError(
-            f"{first_words} would commit the events of this atomic() block early.",
-            fix="Run DDL outside the block, and let atomic() end the transaction.",
-        )
+def watch(db: Any) -> WatchedConnection:
+    """Return the rules' view of a connection that has been opened. In a TestCase, each outer block is a transaction."""
+    watched: _Watched = db.pillarbox_watched
+    is_between_transactions = db.autocommit or (bool(db.atomic_blocks) and not is_atomic(db))
+    if is_between_transactions != watched.is_between_transactions:
+        watched.history, watched.is_between_transactions = History(), is_between_transactions
+    return watched
 
 
-def install_mysql_guard(connection: Any, **_: Any) -> None:
-    """Watch a new MySQL connection for rollbacks by the server, which then starts a transaction unnoticed by Django."""
-    if connection.vendor == "mysql" and _guard_statement not in connection.execute_wrappers:
+def watch_connection(db: Any, find_engine: Callable[[Any], Engine | None]) -> None:
+    """Call this each time that Django connects. It replaces methods of this one object, not of its class."""
+    db.pillarbox_pid = os.getpid()
+    if not hasattr(db, "pillarbox_watched"):
+        db.pillarbox_watched = _Watched(db, find_engine)
+        db.commit = partial(_commit, db, db.commit)  # Django has no hook before a commit.
+        db.rollback = partial(_roll_back, db, db.rollback)
+        db.make_cursor = partial(_make_cursor, db.make_cursor)
+        db.make_debug_cursor = partial(_make_cursor, db.make_debug_cursor)
+
+    db.pillarbox_watched.history = History()
+    if _run_statement not in db.execute_wrappers:
         # Insert at the front, because execute_wrapper() removes the last item of this list when its block ends.
-        connection.execute_wrappers.insert(0, _guard_statement)
+        db.execute_wrappers.insert(0, _run_statement)
 
 
-def _guard_statement(execute: Any, sql: Any, parameters: Any, many: bool, context: Any) -> Any:
-    db = context["connection"]
+def _run_statement(execute: Any, sql: Any, parameters: Any, many: bool, context: Any) -> Any:
+    watched = watch(context["connection"])
+    statement = read_statement(sql, watched.vendor, parameters)
+    if watched.vendor == "mysql" and "cursorclass" in watched.connection.settings_dict["OPTIONS"]:
+        statement = statement._replace(is_streamed=True)
+
+    pending: list[After] = []
     try:
-        return execute(sql, parameters, many, context)
-    except DatabaseError as error:
-        if db.in_atomic_block and _has_rolled_back(db, error):
-            db.on_commit(_rolled_back_marker)
-            if _has_events(db):
-                db.needs_rollback = True  # Later writes must not commit without the lost events.
+        rules.before_statement(watched, statement, pending)
+        result = execute(sql, parameters, many, context)
+        rules.after_statement(pending, None)
+    except BaseException as error:
+        watched.history.record_error(error, watched.vendor)
+        rules.after_statement(pending, error)
+        if watched.history.calls and watched.connection.in_atomic_block and was_rolled_back_by_server(watched):
+            watched.connection.needs_rollback = True  # Django then refuses the next query, and not only the commit.
         raise
 
-
-def _has_rolled_back(db: Any, error: DatabaseError) -> bool:
-    """Return whether MySQL has rolled back the whole transaction after this error."""
-    scope = find_mysql_rollback_scope(error)
-    if scope is not RollbackScope.DEPENDS_ON_SETTING:
-        return scope is RollbackScope.TRANSACTION
-
-    # The driver's own cursor keeps this query out of the application's query log and `assertNumQueries`.
-    with db.wrap_database_errors, closing(db.connection.cursor()) as cursor:
-        cursor.execute(ROLLS_BACK_ON_TIMEOUT_SQL)
-        (rolls_back,) = cursor.fetchone()
-    return bool(rolls_back)
+    return result
 
 
-def _has_events(db: Any) -> bool:
-    return any(isinstance(callback, TransactionTotals) for _, callback, _ in db.run_on_commit)
+def _commit(db: Any, commit: Callable[[], None]) -> None:
+    if db.in_atomic_block or db.connection is None:  # Django refuses a commit inside a block.
+        commit()
+        return
+
+    watched = watch(db)
+    has_events = bool(watched.history.calls)
+    try:
+        with db.wrap_database_errors:
+            rules.before_commit(watched)
+    except BaseException:
+        try:
+            db.rollback()  # After most errors, atomic() would only turn autocommit back on, which commits on MySQL.
+        except Error:
+            db.close()  # The connection is broken, so the server rolls back.
+        raise
+
+    watched.history = History()
+    commit()
+    if has_events:
+        faultpoints.reach("outbox.after-commit")
 
 
-def was_rolled_back(db: Any) -> bool:
-    """Return whether `_guard_statement` saw MySQL roll back the transaction, which Django does not notice."""
-    for _, callback, _ in reversed(db.run_on_commit):
-        if callback is _rolled_back_marker:
-            return True
-        if isinstance(callback, TransactionTotals):  # That call of `add_all` has checked the earlier callbacks.
-            break
-
-    return False
+def _roll_back(db: Any, rollback: Callable[[], None]) -> None:
+    rollback()
+    db.pillarbox_watched.history = History()
 
 
-def _rolled_back_marker() -> None:
-    """Do nothing. This is registered as an ``on_commit`` callback to mark a transaction that the server rolled back."""
+def _make_cursor(make_cursor: Callable[[Any], Any], driver_cursor: Any) -> Any:
+    """Also watch ``callproc()``. Django calls its execute wrappers only for ``execute()``."""
+    cursor = make_cursor(driver_cursor)
+    # A method of this cursor would form a reference cycle, and a cursor that nobody closes would then stay open.
+    cursor.callproc = partial(_call_procedure, make_cursor, driver_cursor)
+    return cursor
+
+
+def _call_procedure(
+    make_cursor: Callable[[Any], Any], driver_cursor: Any, procname: str, *args: Any, **kwargs: Any
+) -> Any:
+    cursor = make_cursor(driver_cursor)
+    db = cursor.db
+    sql = f"CALL {procname}()" if db.vendor == "mysql" else f"SELECT * FROM {procname}()"  # as in the drivers
+    return _run_statement(lambda *_: cursor.callproc(procname, *args, **kwargs), sql, None, False, {"connection": db})
+
+
+def record_process(*_: object, **_options: object) -> None:
+    """Do nothing, because `watch_connection` does this."""
+
+
+install_mysql_guard = record_process

@@ -29,7 +29,7 @@ from pillarbox.db.drivers.private_sqlalchemy import (
 )
 from pillarbox.errors import InvalidConsumerError, InvalidHandlerError, PartialCommitError, SessionTypeError
 from pillarbox.guards.handling.deferred_commit import DeferredCommit
-from pillarbox.guards.handling.other_connections import allow_if_recorded, guard_task
+from pillarbox.guards.handling.scope import allow_if_recorded, guard_task
 from pillarbox.guards.handling.transaction_guard import TransactionGuard
 from pillarbox.support import faultpoints
 from pillarbox.support.introspection import signature_of
@@ -214,7 +214,7 @@ class OnceHandler:
                 faultpoints.reach("consumer.after-handler")
                 _commit_connections(commit.transaction)
             finally:
-                is_unclean = guard.has_running_statement or (is_pooled and guard.state.outlasts_transaction)
+                is_unclean = guard.has_running_statement or (is_pooled and guard.state.is_left(guard.watched))
                 if (guard.left_open or is_unclean) and not connection.closed:
                     connection.invalidate()
 

@@ -1,12 +1,11 @@
 """Report the events that are discarded without any data. Usually they were added after the last commit.
 
-The rule: a session's transaction has events, has no other writes, and is closed or garbage collected without a call of
-``commit()`` or ``rollback()``. If the application's own writes are discarded too, the outbox has worked as intended.
-Each loss is logged. If the session's previous transaction has committed, ``close()`` also raises the error.
-A Core connection is reported only in that case.
+The rule: the transaction of a session or a Core connection has events, has no other writes, and is closed or garbage
+collected without a call of ``commit()`` or ``rollback()``. If the application's own writes are discarded too, the
+outbox has worked as intended. Each loss is logged. After an earlier commit, ``close()`` also raises the error.
 
-The listeners apply to every session from the import on, because the writes of a process's first transaction can come
-before its first ``add``.
+The listeners apply to every session from the import on, because a process's first transaction can begin before its
+first ``add``.
 """
 
 from __future__ import annotations
@@ -17,28 +16,27 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import Any, Final
+from typing import Final
 
-from sqlalchemy import Connection, Engine, Transaction, event
-from sqlalchemy.engine import ExecutionContext
+from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
-from pillarbox.core.outbox.guards import TransactionState, find_transaction_state
 from pillarbox.db.drivers.private_sqlalchemy import (
     session_ends_transaction,
     session_has_opened,
     watch_unflushed_changes,
 )
-from pillarbox.db.schema import inbox_event
 from pillarbox.errors import EventsDiscardedError
 from pillarbox.events.message import Message
 from pillarbox.guards.adding.closing import check_on_close
-from pillarbox.guards.statement import looks_like_read, writes_business_data
+from pillarbox.guards.history import History, WatchedConnection
+from pillarbox.guards.watch_sqlalchemy import watch
 from pillarbox.support import lost_events
 
-_WORK_KEY: Final = "_pillarbox_work"  # An attribute of the session or connection, because applications clear `info`.
+_WORK_KEY: Final = "_pillarbox_work"  # An attribute of the session, because applications clear `info`.
 _COMMITTED_KEY: Final = "_pillarbox_has_committed"  # An attribute of the session, until its next transaction begins.
-_CONNECTION_KEY: Final = "pillarbox.sessions"  # In Connection.info: weak references to the sessions' work.
+_SESSION_KEY: Final = "_pillarbox_session"  # An attribute of a connection: a weak reference to its latest session.
+_FINALIZER_KEY: Final = "_pillarbox_finalizer"  # An attribute of a connection.
 
 _MAX_LISTED_EVENTS: Final = 10
 
@@ -51,21 +49,21 @@ class _AddedEvent:
     """An event in a session's transaction.
 
     Attributes:
-        state: The state of the connection's transaction, which the application can also commit directly.
+        history: That of the connection's transaction, which the application can also commit directly.
         shared_connection: The connection, if the session did not open it. Its transaction can outlast the session's.
     """
 
     id: str
     type: str
-    state: TransactionState
+    history: History
     shared_connection: weakref.ref[Connection] | None
 
     def is_in_outer_transaction(self) -> bool:
         """Return whether the open transaction of a shared connection still contains this event."""
         connection = self.shared_connection() if self.shared_connection else None
-        if connection is None or find_transaction_state(connection) is not self.state:
+        if connection is None or watch(connection).history is not self.history:
             return False
-        return self.id in self.state.event_ids
+        return any(self.id in call.types_by_id for call in self.history.calls)
 
     def is_discarded_by_closing(self, transaction: SessionTransaction) -> bool:
         """Return whether closing the session rolls this event back, which a shared connection's owner may have done."""
@@ -73,7 +71,7 @@ class _AddedEvent:
             return True
 
         connection = self.shared_connection()
-        if connection is None or find_transaction_state(connection) is not self.state:
+        if connection is None or watch(connection).history is not self.history:
             return False
         return session_ends_transaction(transaction, connection)
 
@@ -85,17 +83,16 @@ class _SessionWork:
     Attributes:
         follows_commit: The session's previous transaction has committed.
         savepoints: The number of events at each open savepoint, starting with the oldest.
-        has_written: A statement other than those of the outbox may have changed data.
+        starts: For the transaction of each of its connections, the number of statements before the session joined it.
         has_unflushed_changes: Returns whether the session has new, modified or deleted objects, or had when it closed.
         was_ended_explicitly: The application has called ``commit()`` or ``rollback()``. If that fails, it raises.
         process_id: The process that has added the events, or None if there are none yet.
     """
 
-    session: weakref.ref[Session]
     follows_commit: bool
     events: list[_AddedEvent] = field(default_factory=list)
     savepoints: list[int] = field(default_factory=list)
-    has_written: bool = False
+    starts: dict[History, int] = field(default_factory=dict)
     has_unflushed_changes: Callable[[], bool] = bool
     was_ended_explicitly: bool = False
     process_id: int | None = None
@@ -103,6 +100,10 @@ class _SessionWork:
 
     def __del__(self) -> None:
         self.report_after_collection()
+
+    @property
+    def has_written(self) -> bool:
+        return any(_has_written(history, start) for history, start in self.starts.items())
 
     def report_after_close(self) -> None:
         """Report the events that ``close()`` has discarded."""
@@ -132,7 +133,7 @@ class _SessionWork:
             return []
         if self.was_ended_explicitly or self.has_written or self.has_unflushed_changes():
             return []
-        return [added for added in self.events if not added.state.commit_was_called]
+        return [added for added in self.events if added.history.ending != "commit"]
 
     def _take_events_without_data(self) -> list[_AddedEvent]:
         """Return those events, and forget all, so that none is reported twice."""
@@ -149,20 +150,9 @@ class _SessionWork:
             lost_events.report_loss(_describe_loss(f"A session {ending}", types_by_id), self.observer)
 
 
-@dataclass(slots=True)
-class _ConnectionWork:
-    """The events and other writes of a Core connection's latest transaction.
-
-    Attributes:
-        state: None if the engine had no events before this transaction, so that the guards did not yet watch it.
-        follows_commit: The connection's previous transaction has committed, or the guards did not see how it ended.
-    """
-
-    transaction: weakref.ref[Transaction]
-    state: TransactionState | None
-    follows_commit: bool
-    has_written: bool = False
-    types_by_id: dict[str, str] = field(default_factory=dict)
+def _has_written(history: History, start: int = 0) -> bool:
+    """Return whether a statement other than those of the outbox may have changed data."""
+    return history.has_seen("data", "record", after=start)
 
 
 def _describe_loss(cause: str, types_by_id: Mapping[str, str]) -> EventsDiscardedError:
@@ -176,33 +166,25 @@ def _describe_loss(cause: str, types_by_id: Mapping[str, str]) -> EventsDiscarde
 
 
 def record_events(target: object, connection: Connection, messages: Sequence[Message]) -> None:
-    """Remember the events that were just stored through ``target``. Do nothing for a driver's plain connection."""
-    state = find_transaction_state(connection)
-    if state is None:
-        return
-
+    """Remember the events that were just stored through ``target``."""
     for listener in add_listeners:
         listener(messages)
 
+    watched = watch(connection)
     session = target() if isinstance(target, scoped_session) else target
     if isinstance(session, Session):
-        _record_in_session(session, connection, state, messages)
+        _record_in_session(session, connection, watched.history, messages)
         return
 
-    work = _find_newest_work(connection)
-    if work is None:
-        _record_in_connection(connection, state, messages)
-        return
-
-    session = work.session()  # The target may be the result of `session.connection()`.
+    session = vars(connection).get(_SESSION_KEY, lambda: None)()  # The target may come from `session.connection()`.
     transaction = None if session is None else session.get_transaction()
-    if session is not None and transaction is not None and session_has_opened(transaction, connection):
-        _record_in_session(session, connection, state, messages)
+    if session is None or transaction is None:
+        _record_in_connection(connection, watched)
+    elif session_has_opened(transaction, connection):
+        _record_in_session(session, connection, watched.history, messages)
 
 
-def _record_in_session(
-    session: Session, connection: Connection, state: TransactionState, messages: Sequence[Message]
-) -> None:
+def _record_in_session(session: Session, connection: Connection, history: History, messages: Sequence[Message]) -> None:
     work = _find_work(session)
     if work is None:  # The transaction began before this module was imported, so it may have written anything.
         return
@@ -211,7 +193,7 @@ def _record_in_session(
     assert transaction is not None
 
     shared_connection = None if session_has_opened(transaction, connection) else weakref.ref(connection)
-    work.events += [_AddedEvent(message.event_id, message.event_type, state, shared_connection) for message in messages]
+    work.events += [_AddedEvent(each.event_id, each.event_type, history, shared_connection) for each in messages]
     work.has_unflushed_changes = watch_unflushed_changes(session)
 
     if work.process_id is None:
@@ -223,15 +205,14 @@ def _record_in_session(
         check_on_close(session, _check_session)
 
 
-def _record_in_connection(connection: Connection, state: TransactionState, messages: Sequence[Message]) -> None:
-    work = _find_connection_work(connection)
-    if work is None:
+def _record_in_connection(connection: Connection, watched: WatchedConnection) -> None:
+    if watched.checks or _has_written(watched.history):  # Only a handler's connection has checks. Its consumer commits.
         return
 
-    work.state = state
-    if work.follows_commit and not work.has_written:
-        work.types_by_id |= {message.event_id: message.event_type for message in messages}
-        check_on_close(connection, _check_connection)
+    check_on_close(connection, _check_connection)
+    if _FINALIZER_KEY not in vars(connection):
+        report = partial(_report_abandoned, watched, os.getpid(), lost_events.current_observer)
+        vars(connection)[_FINALIZER_KEY] = weakref.finalize(connection, report)
 
 
 def _check_session(session: Session) -> EventsDiscardedError | None:
@@ -250,39 +231,34 @@ def _check_session(session: Session) -> EventsDiscardedError | None:
 
 
 def _check_connection(connection: Connection) -> EventsDiscardedError | None:
-    """Log and return the error for the events that closing the connection will leave behind."""
-    work: _ConnectionWork = vars(connection)[_WORK_KEY]
-    state = find_transaction_state(connection)
-    if state is None or state is not work.state or work.has_written:
+    """Log the events that closing the connection will leave behind. After an earlier commit, also return the error."""
+    if connection.invalidated:
         return None
 
-    types_by_id = {event_id: work.types_by_id[event_id] for event_id in state.event_ids if event_id in work.types_by_id}
-    if not types_by_id:
+    history = watch(connection).history
+    error = _report_connection(history, "was closed", lost_events.current_observer)
+    return error if history.follows_commit else None
+
+
+def _report_abandoned(watched: WatchedConnection, process_id: int, observer: lost_events.LossObserver | None) -> None:
+    if process_id == os.getpid():  # After a fork, the parent process can still commit.
+        _report_connection(watched.history, "was abandoned", observer)
+
+
+def _report_connection(
+    history: History, ending: str, observer: lost_events.LossObserver | None
+) -> EventsDiscardedError | None:
+    types_by_id = {event_id: name for call in history.calls for event_id, name in call.types_by_id.items()}
+    if not types_by_id or _has_written(history):
         return None
 
-    error = _describe_loss("A connection was closed", types_by_id)
-    lost_events.report_loss(error, lost_events.current_observer)
+    error = _describe_loss(f"A connection {ending}", types_by_id)
+    lost_events.report_loss(error, observer)
     return error
 
 
 def _find_work(session: Session) -> _SessionWork | None:
     return vars(session).get(_WORK_KEY)
-
-
-def _find_connection_work(connection: Connection) -> _ConnectionWork | None:
-    """Return the work of the connection's transaction, which begins with its first statement."""
-    transaction = connection.get_transaction()
-    if transaction is None:
-        return None
-
-    previous: _ConnectionWork | None = vars(connection).get(_WORK_KEY)
-    if previous is not None and previous.transaction() is transaction:
-        return previous
-
-    follows_commit = previous is not None and (previous.state is None or previous.state.commit_was_called)
-    work = _ConnectionWork(weakref.ref(transaction), find_transaction_state(connection), follows_commit)
-    vars(connection)[_WORK_KEY] = work
-    return work
 
 
 def _report_at_exit(reference: weakref.ref[_SessionWork]) -> None:
@@ -299,7 +275,7 @@ def _report_at_exit(reference: weakref.ref[_SessionWork]) -> None:
 def _after_transaction_create(session: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None:
         follows_commit = vars(session).pop(_COMMITTED_KEY, False)
-        vars(session)[_WORK_KEY] = _SessionWork(weakref.ref(session), follows_commit)
+        vars(session)[_WORK_KEY] = _SessionWork(follows_commit)
         return
 
     work = _find_work(session)
@@ -313,44 +289,9 @@ def _after_begin(session: Session, transaction: SessionTransaction, connection: 
     if work is None or transaction.parent is not None or not isinstance(connection.info, dict):  # It can be a mock.
         return
 
-    # A test's sessions can share one connection, and the older ones continue when this one has ended.
-    older = [reference for reference in connection.info.get(_CONNECTION_KEY, ()) if reference() is not None]
-    connection.info[_CONNECTION_KEY] = [*older, weakref.ref(work)]
-
-
-# Unlike "before_cursor_execute", these events do not make a connection dispatch all of its other events too.
-@event.listens_for(Engine, "do_execute")
-@event.listens_for(Engine, "do_executemany")
-@event.listens_for(Engine, "do_execute_no_params")
-def _before_statement(_cursor: Any, statement: object, *parameters_and_context: Any) -> None:
-    context: ExecutionContext | None = parameters_and_context[-1]
-    if context is None:
-        return
-
-    work = _find_newest_work(context.root_connection) or _find_connection_work(context.root_connection)
-    if work is not None and not work.has_written:
-        work.has_written = _may_write_data(statement)
-
-
-def _may_write_data(statement: object) -> bool:
-    if not isinstance(statement, str):  # Drivers also take bytes, and objects such as psycopg's `Composed`.
-        return True
-    if looks_like_read(statement) or statement.startswith("XA "):  # SQLAlchemy's two-phase transactions on MySQL
-        return False
-    return writes_business_data(statement) or inbox_event.name in statement
-
-
-def _find_newest_work(connection: Connection) -> _SessionWork | None:
-    try:
-        references = connection.info.get(_CONNECTION_KEY, ())
-    except NotImplementedError:  # SQLAlchemy examines a new engine's server through a connection without `info`.
-        return None
-
-    for reference in reversed(references):
-        work: _SessionWork | None = reference()
-        if work is not None:
-            return work
-    return None
+    vars(connection)[_SESSION_KEY] = weakref.ref(session)
+    history = watch(connection).history
+    work.starts[history] = history.count
 
 
 # These run before the application's listeners, which can raise an exception or begin the next transaction.

@@ -2,66 +2,57 @@
 
 Such a session, for example with a primary and a replica, commits one transaction for each engine. An event or inbox
 record must be in the same transaction as the business data. The engine that writes the business data is known only
-after the session has flushed. So this module watches the statements, and checks them just before the first commit.
+after the session has flushed. So this module asks the other servers just before the first commit.
 
 The transaction on one engine is called a *branch*. Sessions with a single engine are not watched.
 """
 
 from __future__ import annotations
 
-import weakref
-from collections.abc import Collection, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, field
-from typing import Any, Final
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
 
-from sqlalchemy import Connection, Engine, bindparam, event, text
+from sqlalchemy import Connection, Engine, TwoPhaseTransaction, event
 from sqlalchemy.orm import Session, SessionTransaction
 
-from pillarbox.db.dialects import MYSQL, POSTGRES, SQLITE
-from pillarbox.db.drivers.private_sqlalchemy import (
-    get_root_engine,
-    get_session_binds,
-    get_session_connections,
-    listen_while_in_use,
-)
+from pillarbox.db.drivers.private_sqlalchemy import get_session_binds, get_session_connections
 from pillarbox.db.urls import mask_database_url
 from pillarbox.errors import EngineMismatchError
-from pillarbox.guards.statement import find_called_names, looks_like_read, writes_business_data
+from pillarbox.guards.hidden_writes import NO_MARKS, WritesSince
+from pillarbox.guards.history import WatchedConnection
+from pillarbox.guards.watch_sqlalchemy import watch
 
 _SESSION_KEY: Final = "pillarbox.branches"  # In Session.info: (current transaction, list of its branches).
-_CONNECTION_KEY: Final = "pillarbox.branch"  # In Connection.info: the connection's branch.
-
-_MYSQL_NAMES: Final = (MYSQL.name, "mariadb")
 
 
-@dataclass(slots=True, eq=False)
 class _Branch:
     """The part of a session's transaction that runs on one connection.
 
-    Attributes:
-        engine: The connection's engine.
-        siblings: All branches of the session's transaction, including this one.
-        connection: A weak reference to the connection. The pool owns the ``Connection.info`` dictionary, which contains
-            this branch. With a strong reference, the pool would therefore keep the connection alive, and the garbage
-            collector could never release the connection of a session that the application forgot to close.
-        tracked_from_begin: False if the branch may have run statements before this module began to watch it.
-        called_names: On MySQL, the words in read statements that could be calls to stored functions.
-        wrote_business_data: Whether the application has written on this connection.
-        wrote_pillarbox_rows: Whether an event or inbox record has been written on this connection.
+    Args:
+        is_new: False if the branch may have run statements before this module was imported. Then each write that the
+            server has counted on its connection belongs to the branch.
     """
 
-    engine: Engine
-    siblings: list[_Branch]
-    connection: weakref.ref[Connection]
-    tracked_from_begin: bool
-    called_names: set[str] = field(default_factory=set)
-    wrote_business_data: bool = False
-    wrote_pillarbox_rows: bool = False
+    def __init__(self, watched: WatchedConnection, *, is_new: bool) -> None:
+        self.watched = watched
+        self.engine: Engine = watched.connection.engine
+        self.writes = WritesSince(watched, None if is_new and watched.vendor != "postgresql" else NO_MARKS)
+        if not is_new:
+            self.writes.start = 0
 
     @property
-    def wrote_anything(self) -> bool:
-        return self.wrote_business_data or self.wrote_pillarbox_rows
+    def has_business_data(self) -> bool:
+        return self.writes.history.has_seen("data", after=self.writes.start)
+
+    @property
+    def has_pillarbox_rows(self) -> bool:
+        return self.writes.history.has_seen("event", "record", after=self.writes.start)
+
+    def has_written(self) -> bool:
+        connection = self.watched.connection
+        is_open = connection is not None and connection.in_transaction()
+        return self.writes.exist() if is_open else self.writes.looks_written
 
 
 def overrides_get_bind(session: Session) -> bool:
@@ -74,7 +65,7 @@ def engines_written_to(session: Session) -> Sequence[Engine]:
     transaction, branches = session.info.get(_SESSION_KEY, (None, ()))
     if not branches or transaction is not session.get_transaction():
         return ()
-    return [branch.engine for branch in branches if branch.wrote_business_data]
+    return [branch.engine for branch in branches if branch.has_business_data]
 
 
 @event.listens_for(Session, "after_transaction_create")
@@ -107,85 +98,52 @@ def track_session(session: Session, just_begun: Connection | None = None) -> Non
 
     _, branches = session.info[_SESSION_KEY]
     for connection in get_session_connections(transaction):
-        if connection.invalidated:
-            continue
-
-        is_tracked = any(branch.connection() is connection for branch in branches)
-        if not is_tracked:
-            _add_branch(connection, branches, tracked_from_begin=connection is just_begun)
-
-
-def _add_branch(connection: Connection, branches: list[_Branch], *, tracked_from_begin: bool) -> None:
-    branch = _Branch(connection.engine, branches, weakref.ref(connection), tracked_from_begin)
-    connection.info[_CONNECTION_KEY] = branch
-    branches.append(branch)
-
-    engine = get_root_engine(connection.engine)
-    if not event.contains(engine, "after_cursor_execute", _after_statement):
-        listen_while_in_use(engine, "begin", _on_begin)
-        # Run the check first, because the other listeners assume that the commit will go ahead.
-        listen_while_in_use(engine, "commit", _before_commit, insert=True)
-        listen_while_in_use(engine, "after_cursor_execute", _after_statement)
+        watched = watch(connection)
+        if not connection.invalidated and all(branch.watched is not watched for branch in branches):
+            branch = _Branch(watched, is_new=connection is just_begun)
+            branches.append(branch)
+            watched.history.checks.append(branch.writes.before_statement)
+            watched.history.commit_steps.append(partial(_check_before_first_commit, branches))
+            watched.watch_results()
 
 
-def _on_begin(connection: Connection) -> None:
-    connection.info.pop(_CONNECTION_KEY, None)  # A pooled connection may still have the previous session's branch.
-
-
-def _after_statement(connection: Connection, _cursor: Any, statement: str, *_others: Any) -> None:
-    branch: _Branch | None = connection.info.get(_CONNECTION_KEY)
-    if branch is None or (branch.wrote_business_data and branch.wrote_pillarbox_rows):
-        return
-
-    if looks_like_read(statement):
-        if connection.dialect.name in _MYSQL_NAMES:
-            branch.called_names.update(find_called_names(statement))
-    elif writes_business_data(statement):
-        branch.wrote_business_data = True
-    else:
-        branch.wrote_pillarbox_rows = True
-
-
-def _before_commit(connection: Connection) -> None:
-    """Check all branches before the first one commits. A two-phase commit is atomic and does not call this listener."""
-    if connection.invalidated:
-        return
-
-    branch: _Branch | None = connection.info.pop(_CONNECTION_KEY, None)
-    if branch is None or len(branch.siblings) < 2:
-        return
-
-    try:
-        _check_branches(branch.siblings)
-    except BaseException:
-        with suppress(connection.dialect.loaded_dbapi.Error):  # A broken connection has already rolled back.
-            connection.dialect.do_rollback(connection.connection)
-        raise
-
-    branch.siblings.clear()  # The other branches commit next and need no second check.
+def _check_before_first_commit(branches: list[_Branch], watched: WatchedConnection) -> None:
+    is_two_phase = isinstance(watched.connection.get_transaction(), TwoPhaseTransaction)  # Such a commit is atomic.
+    if len(branches) > 1 and not is_two_phase:
+        _check_branches(branches)
+        branches.clear()  # The other branches commit next and need no second check.
 
 
 def _check_branches(branches: Sequence[_Branch]) -> None:
-    hidden_writes = _mark_hidden_writes(branches)
-    writers = [branch for branch in branches if branch.wrote_anything]
-    if len(writers) < 2 or not any(branch.wrote_pillarbox_rows for branch in writers):
+    with_rows = [branch for branch in branches if branch.has_pillarbox_rows]
+    pillarbox_only = next((branch for branch in with_rows if not branch.has_business_data), None)
+    if not with_rows:
         return
 
-    pillarbox_only = next((branch for branch in writers if not branch.wrote_business_data), None)
+    # If an event has no data beside it, even a branch with plain reads may have written, on the driver's own cursor.
+    writers = [
+        branch
+        for branch in branches
+        if branch in with_rows or ((pillarbox_only or branch.writes.may_be_written) and branch.has_written())
+    ]
+    if len(writers) < 2:
+        return
+
+    outcome = "They would commit separately, so all changes were rolled back."
+    if not all(branch.writes.looks_written for branch in writers):
+        outcome += " The server reports that a query changed data, for example by calling a function."
+
     if pillarbox_only is None:
         raise EngineMismatchError(
-            f"The session wrote to {_format_urls(writers)}, and has an event or inbox record in one of them. They would"
-            " commit separately, so all changes were rolled back.",
+            f"The session wrote to {_format_urls(writers)}, and has an event or inbox record in one of them. {outcome}",
             fix="Use a session for each database, and commit the event with the data that it describes. Or create the"
             " session with twophase=True.",
         )
 
     others = [branch for branch in writers if branch is not pillarbox_only]
     raise EngineMismatchError(
-        "The session wrote an event or inbox record with one engine "
-        f"({mask_database_url(pillarbox_only.engine.url)}) and "
-        f"its other changes with another ({_format_urls(others)}). They would commit separately, so all changes were "
-        "rolled back." + "".join(f" {explanation}" for explanation in hidden_writes),
+        f"The session wrote an event or inbox record with one engine ({_format_urls([pillarbox_only])}) and its other"
+        f" changes with another ({_format_urls(others)}). {outcome}",
         fix="Bind the outbox and the inbox to the engine that writes your data, and create their tables in its "
         "database. Or create the session with twophase=True.",
     )
@@ -193,101 +151,3 @@ def _check_branches(branches: Sequence[_Branch]) -> None:
 
 def _format_urls(branches: Sequence[_Branch]) -> str:
     return ", ".join(mask_database_url(branch.engine.url) for branch in branches)
-
-
-# Hidden writes: statements that look like reads but change data, such as SELECT place_order()
-
-# Reading pg_locks is expensive, so the query does that only if PostgreSQL has assigned a transaction ID. Every write
-# assigns an ID, but so does SELECT ... FOR UPDATE, so the ID alone does not prove a write.
-_POSTGRES_HAS_WRITTEN: Final = text(
-    "SELECT CASE WHEN txid_current_if_assigned() IS NULL THEN false ELSE EXISTS ("
-    "SELECT 1 FROM pg_locks l JOIN pg_class c ON c.oid = l.relation"
-    " WHERE l.pid = pg_backend_pid() AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'"
-    " AND l.mode IN ('RowExclusiveLock', 'AccessExclusiveLock')) END"
-)
-_MYSQL_WRITE_COUNTERS: Final = text(
-    "SHOW SESSION STATUS WHERE variable_name REGEXP '^Com_(insert|update|delete|replace|load)'"
-)
-_MYSQL_WRITING_FUNCTION: Final = text(
-    "SELECT routine_name FROM information_schema.routines WHERE routine_type = 'FUNCTION'"
-    " AND routine_schema <> 'sys' AND sql_data_access NOT IN ('NO SQL', 'READS SQL DATA')"
-    " AND LOWER(routine_name) IN :names LIMIT 1"
-).bindparams(bindparam("names", expanding=True))
-_POSTGRES_WRITING_FUNCTION: Final = text(
-    "SELECT proname FROM pg_proc WHERE provolatile = 'v' AND LOWER(proname) IN :names"
-    " AND (pronamespace <> 'pg_catalog'::regnamespace OR proname = 'pg_notify') LIMIT 1"
-).bindparams(bindparam("names", expanding=True))
-
-
-def calls_writing_function(connection: Connection, called_names: Collection[str]) -> bool:
-    """Return whether any of these names belongs to a stored function that is not declared read-only."""
-    if not called_names or connection.dialect.name == SQLITE.name:
-        return False
-
-    query = _POSTGRES_WRITING_FUNCTION if connection.dialect.name == POSTGRES.name else _MYSQL_WRITING_FUNCTION
-    return connection.scalar(query, {"names": sorted(called_names)}) is not None
-
-
-def has_hidden_write(connection: Connection, called_names: Collection[str]) -> bool:
-    """Return whether a query has written in the open transaction. On MySQL, a function's declaration decides."""
-    if connection.dialect.name == POSTGRES.name:
-        return bool(connection.scalar(_POSTGRES_HAS_WRITTEN))
-    return connection.dialect.name in _MYSQL_NAMES and calls_writing_function(connection, called_names)
-
-
-def _mark_hidden_writes(branches: Sequence[_Branch]) -> list[str]:
-    """Set ``wrote_business_data`` on branches that wrote through an apparent read. Return an explanation for each.
-
-    This costs a query, so it is only done when the result could prevent the commit: an event or inbox record was
-    written on a connection without business data.
-    """
-    if not any(branch.wrote_pillarbox_rows and not branch.wrote_business_data for branch in branches):
-        return []
-
-    explanations = []
-    for branch in branches:
-        connection = branch.connection()
-        if branch.wrote_anything or connection is None or not connection.in_transaction():
-            continue
-
-        if explanation := _describe_hidden_write(connection, branch):
-            branch.wrote_business_data = True
-            explanations.append(explanation)
-
-    return explanations
-
-
-def _describe_hidden_write(connection: Connection, branch: _Branch) -> str | None:
-    """Return a sentence about a write in the connection's open transaction, or None if it has only read.
-
-    PostgreSQL reports whether the transaction has written. MySQL does not report that to an unprivileged session, so a
-    call to any stored function that is not declared read-only counts as a write.
-    """
-    if connection.dialect.name == POSTGRES.name:
-        if connection.scalar(_POSTGRES_HAS_WRITTEN):
-            return "PostgreSQL reports that a query changed data, for example by calling a function."
-        return None
-
-    if not branch.tracked_from_begin and _has_ever_written(connection):
-        return (
-            "The transaction began before the first Outbox or Inbox was created, so every earlier write on its"
-            " connections counts. Create them at start-up."
-        )
-
-    called_names = sorted(branch.called_names)
-    if not called_names:
-        return None
-
-    name = connection.scalar(_MYSQL_WRITING_FUNCTION, {"names": called_names})
-    if name:
-        return f"The stored function {name}() counts as a write, because it is not declared READS SQL DATA or NO SQL."
-    return None
-
-
-def _has_ever_written(connection: Connection) -> bool:
-    """Return True if the connection has written in any transaction. Assume so on databases that cannot report it."""
-    if connection.dialect.name in _MYSQL_NAMES:
-        return any(int(count) for _, count in connection.execute(_MYSQL_WRITE_COUNTERS))
-    if connection.dialect.name == SQLITE.name:
-        return bool(connection.scalar(text("SELECT total_changes()")))
-    return True

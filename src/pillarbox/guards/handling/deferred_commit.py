@@ -37,10 +37,11 @@ from pillarbox.db.drivers.private_sqlalchemy import get_session_listeners
 from pillarbox.guards.handling.scope import running_listeners
 from pillarbox.guards.handling.transaction_guard import (
     ROLLED_BACK,
-    StatementsSinceCommit,
     TransactionGuard,
     override_attributes,
 )
+from pillarbox.guards.hidden_writes import WritesSince
+from pillarbox.guards.watch_sqlalchemy import watch
 from pillarbox.support.process.exit_errors import EXIT_ERRORS
 from pillarbox.support.text.logs import get_logger
 
@@ -207,8 +208,8 @@ class DeferredCommit:
                 self.session.expire(instance, names)
 
     def _rollback(self) -> None:
-        statements = self._guard.since_commit
-        has_read = statements is not None and statements.started > 0
+        writes = self._guard.since_commit
+        has_read = writes is not None and writes.history.count > writes.start
         if not self._has_nothing_to_undo():
             type(self.session).rollback(self.session)
         elif has_read:  # Otherwise a request's session would have no transaction, and would keep its values.
@@ -222,19 +223,19 @@ class DeferredCommit:
 
     def _has_nothing_to_undo(self) -> bool:
         """Return True if the handler has committed, and has only read since then. If so, forget those reads."""
-        statements = self._guard.since_commit
-        connection = self._guard.connection
-        if statements is None or not self.transaction.is_active or not self._guard.is_outside_savepoints:
+        writes = self._guard.since_commit
+        if writes is None or not self.transaction.is_active or not self._guard.is_outside_savepoints:
             return False
         if self.session.in_nested_transaction() or self._needs_commit():
             return False
-        if not statements.are_successful_reads(connection):
+        has_failed = writes.history.last_error > writes.start or self._guard.has_running_statement
+        if has_failed or writes.looks_written or writes.exist():
             return False
 
-        self._guard.since_commit = StatementsSinceCommit()
+        self._guard.since_commit = WritesSince(watch(self._guard.connection))
         return True
 
-    def _end_block(self, error: BaseException | None, statements_at_begin: StatementsSinceCommit | None) -> None:
+    def _end_block(self, error: BaseException | None, writes_at_begin: WritesSince | None) -> None:
         """End a ``with session.begin():`` block. As in SQLAlchemy, a subclass's own ``commit()`` does not run."""
         if not self.transaction.is_active:
             if error is None:
@@ -242,11 +243,11 @@ class DeferredCommit:
         elif error is not None:
             self._block_error = error
             Session.rollback(self.session)
-        elif self._guard.since_commit is statements_at_begin or self._needs_commit():  # The block may have committed.
+        elif self._guard.since_commit is writes_at_begin or self._needs_commit():  # The block may have committed.
             try:
                 Session.commit(self.session)
             except BaseException as commit_error:
-                self._end_block(commit_error, statements_at_begin)
+                self._end_block(commit_error, writes_at_begin)
                 raise
 
     def _begin(self, nested: bool = False) -> SessionTransaction | _BeginBlock:
@@ -255,7 +256,7 @@ class DeferredCommit:
             if self.session.in_nested_transaction():
                 self._guard.refuse_begin()
 
-            return _BeginBlock(self.transaction, partial(self._end_block, statements_at_begin=self._guard.since_commit))
+            return _BeginBlock(self.transaction, partial(self._end_block, writes_at_begin=self._guard.since_commit))
 
         if self._commit_context is not None:
             # SQLAlchemy also runs the after_commit or after_rollback listeners at the end of a savepoint.
@@ -288,7 +289,7 @@ class DeferredCommit:
         for _ in range(_MAX_FLUSHES):  # A flush listener can make new changes.
             if not self._has_pending_objects():
                 # Assign both together, because a timeout can interrupt the handler's thread during any call.
-                self._guard.has_written, self._guard.since_commit = False, StatementsSinceCommit()
+                self._guard.has_written, self._guard.since_commit = False, WritesSince(watch(self._guard.connection))
                 self._collections_at_commit = self._find_collections()
                 return
 

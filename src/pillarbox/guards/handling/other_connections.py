@@ -1,110 +1,173 @@
 """Refuse a handler's writes to its own database on a second connection, because a retry would repeat them.
 
-Only statements that pass through SQLAlchemy or Django, in the handler's context, are seen.
+The server decides what a write is, at the latest when the second connection commits. A statement in autocommit mode
+gets a transaction of its own for that. Only the connections of SQLAlchemy and Django in the handler's context are seen.
 """
 
 from __future__ import annotations
 
 import os
-import re
 import traceback
-from collections.abc import Callable, Container, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any, Final
+from contextlib import nullcontext, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from sqlalchemy import URL, Connection, Engine, event
-
-from pillarbox.db.application.borrowing import is_borrowing
-from pillarbox.db.application.sessions import same_engine
-from pillarbox.db.connections.sqlite import is_in_memory
-from pillarbox.guards.adding.one_database import calls_writing_function
-from pillarbox.guards.handling.scope import HandlerScope, find_scope, separate_transaction
-from pillarbox.guards.statement import find_called_names, looks_like_read
+from pillarbox.guards.handling.scope import HandlerScope, find_scope
+from pillarbox.guards.hidden_writes import NO_MARKS, WritesSince
+from pillarbox.guards.history import After, WatchedConnection, find_error_code
+from pillarbox.guards.statement import WRITES, State, Statement
 from pillarbox.support.process.background_work import is_background_work
 
-_STORES_NOTHING: Final = re.compile(
-    r"\s*(?:start|commit|end|reset|discard|declare|fetch|close|(?:un)?listen|(?:un)?lock|prepare|deallocate|analyze"
-    r"|xa|kill|do\s+\d+|create\s+temp(?:orary)?)\b",
-    re.IGNORECASE,
-)
+if TYPE_CHECKING:
+    from sqlalchemy import URL, Engine
 
-_TAKES_WRITE_LOCK: Final = re.compile(r"\s*begin\s+(?:immediate|exclusive)\b", re.IGNORECASE)
-"""On SQLite, such a statement would wait for the handler's own lock."""
+# Keys in History.notes
+_WATCH: Final = "second connection"
+_HAS_BEGUN: Final = "BEGIN in autocommit mode"
 
 _RESULT_BACKENDS: Final = ("celery.backends.database", "django_celery_results.backends")
 """These modules overwrite a task's state on their own connections, so a repeat does no harm."""
+
+_NEEDS_OWN_TRANSACTION: Final = ("25001", "2D000", "1792")
+"""PostgreSQL's errors for VACUUM or a procedure's COMMIT in a transaction, and MySQL's for a write in READ ONLY."""
+
+_WRITE_HAS_FAILED: Final = ("55P03", "23")
+"""PostgreSQL's errors for a lock timeout and a violated constraint. The handler's own transaction can cause both."""
+
+_LIMIT_LOCK_WAIT: Final = "SELECT current_setting('lock_timeout'), set_config('lock_timeout', '1s', true)"
+_FIND_READING_PROCEDURE: Final = (
+    "SELECT 1 FROM information_schema.routines WHERE routine_type = 'PROCEDURE' AND routine_name = '{name}'"
+    " AND routine_schema = COALESCE(NULLIF('{schema}', ''), DATABASE())"
+    " AND sql_data_access IN ('NO SQL', 'READS SQL DATA')"
+)
 
 _LOCAL_HOSTS: Final = (None, "localhost", "127.0.0.1", "::1")
 _DEFAULT_PORTS: Final = {"postgresql": 5432, "mysql": 3306}
 
 
-def create_scope(name: str, engine: Engine, own_connections: Container[object]) -> HandlerScope:
-    """Return the scope for one call of a handler, in which this module checks the statements."""
-    return HandlerScope(name, engine, lambda: own_connections)
+class _Watch(NamedTuple):
+    """A transaction on a second connection, since this call of a handler first used it."""
+
+    scope: HandlerScope
+    writes: WritesSince
 
 
-@contextmanager
-def guard_task(
-    name: str, engine: Engine, get_connections: Callable[[], Container[object]], *, has_record: bool
-) -> Iterator[None]:
-    """Surround a function with ``@once``. The caller must commit next.
+def check_statement(watched: WatchedConnection, statement: Statement) -> After | None:
+    notes = watched.history.notes
+    scope = find_refusing_scope(watched)
+    if _WATCH in notes and notes[_WATCH].scope is not scope and (scope or statement.effect != "none"):
+        check_commit(watched)  # This statement's writes would be mistaken for that handler's.
+        del notes[_WATCH]
 
-    Without an inbox record, a function that a handler or another task calls stays under that caller's guard.
-    """
-    caller = find_scope()
-    if not has_record and caller is not None and not caller.has_ended:
-        yield
-        return
+    if scope is None:
+        return None
 
-    scope = HandlerScope(name, engine, get_connections)
-    with scope.running():
-        yield
-    scope.accept()
+    action = f"tried to run {statement.describe()!r}"
+    if _is_refused_in_advance(watched, statement):
+        scope.refuse(action)
+    if watched.vendor == "sqlite" or (statement.needs_last_result and statement.effect not in WRITES):
+        return None
+
+    begins = statement.command in ("begin", "start")
+    if statement.ends_transaction or begins:
+        if statement.command != "rollback":
+            check_commit(watched)
+        notes.pop(_WATCH, None)
+        notes[_HAS_BEGUN] = begins
+        return None
+
+    if watched.is_autocommit() and not (notes.get(_HAS_BEGUN) or watched.is_open()):
+        return _begin_own_transaction(watched, statement, scope, action)
+
+    if _WATCH not in notes:
+        is_new = watched.vendor == "postgresql" and watched.is_open() is False
+        notes[_WATCH] = _Watch(scope, WritesSince(watched, NO_MARKS if is_new else None, is_eager=True))
+        watched.watch_results()
+
+    writes = notes[_WATCH].writes
+    writes.before_statement(watched, statement)
+    if watched.vendor == "postgresql" and statement.effect in WRITES:
+        ((lock_timeout, _),) = watched.query(_LIMIT_LOCK_WAIT)  # It could wait forever for the handler's own locks.
+        return partial(_check_write, watched, _Watch(scope, writes), action, lock_timeout)
+    return None
 
 
-def allow_if_recorded(has_record: bool) -> AbstractContextManager[None]:
-    """Surround the transaction of ``@once``. With its own inbox record, a retry of its caller does not repeat it."""
-    return separate_transaction() if has_record else nullcontext()
+def check_commit(watched: WatchedConnection) -> None:
+    watch: _Watch | None = watched.history.notes.get(_WATCH)
+    scope = find_refusing_scope(watched)
+    if watch is None and scope and watched.vendor == "postgresql" and not watched.history.count and watched.is_open():
+        watch = _Watch(scope, WritesSince(watched, NO_MARKS))  # Only the driver's own cursor was used, as for COPY.
+
+    if watch and (watch.scope is scope or watch.writes.may_be_written) and watch.writes.exist():
+        watch.scope.refuse("tried to commit a write")
 
 
-def check_statement(
-    scope: HandlerScope, engine: Engine, statement: str, connect: Callable[[], AbstractContextManager[Connection]]
+def _is_refused_in_advance(watched: WatchedConnection, statement: Statement) -> bool:
+    """Return True if the server's answer would come too late, or is known already."""
+    is_write = statement.effect in WRITES
+    if watched.vendor == "sqlite":  # The handler has the only write lock, so such a statement would wait and fail.
+        takes_write_lock = statement.describe(2).lower() in ("begin immediate", "begin exclusive")
+        return takes_write_lock or (is_write and statement.state is State.NONE)
+
+    if watched.vendor == "mysql" and statement.command == "call":  # It can commit, so trust only its declaration.
+        schema, _, name = "".join(statement.words[1:2]).replace("`", "").replace('"', "").rpartition(".")
+        return not watched.query(_FIND_READING_PROCEDURE.format(schema=schema, name=name))
+
+    return (is_write and statement.ends_transaction) or (watched.vendor == "mysql" and statement.changes_rows)
+
+
+def _check_write(
+    watched: WatchedConnection, watch: _Watch, action: str, lock_timeout: str, error: BaseException | None
 ) -> None:
-    """Refuse a statement on a second connection if it may write to the handler's database (PB-064).
+    """Ask at once after a statement that looks like a write, because its commit may follow only after the handler."""
+    if error is None:
+        watched.query(f"SELECT set_config('lock_timeout', '{lock_timeout}', true)")
 
-    ``connect`` provides that connection, to look up the stored functions that a query calls.
-    """
-    if not _is_same_database(engine, scope.engine) or _STORES_NOTHING.match(statement) or _is_exempt():
-        return
-
-    first_words = " ".join(statement.split()[:3])
-    if not looks_like_read(statement) or _TAKES_WRITE_LOCK.match(statement):
-        scope.refuse(f"tried to run {first_words!r}")
-
-    called_names = find_called_names(statement)
-    if called_names:
-        with separate_transaction(), connect() as connection:
-            may_write = calls_writing_function(connection, called_names)
-        if may_write:
-            scope.refuse(f"tried to call a function that is not declared STABLE or READS SQL DATA ({first_words!r})")
+    if watch.writes.exist() if error is None else find_error_code(error).startswith(_WRITE_HAS_FAILED):
+        watch.scope.refuse(action)
 
 
-@event.listens_for(Engine, "do_execute")
-@event.listens_for(Engine, "do_executemany")
-@event.listens_for(Engine, "do_execute_no_params")
-def _before_execute(_cursor: Any, statement: str, *parameters_and_context: Any) -> None:
-    """Check a statement of any engine. Unlike ``before_cursor_execute``, these events turn on no other dispatching.
+def _begin_own_transaction(
+    watched: WatchedConnection, statement: Statement, scope: HandlerScope, action: str
+) -> After | None:
+    is_mysql = watched.vendor == "mysql"
+    has_later_results = is_mysql and (statement.is_streamed or statement.command == "call")  # COMMIT would drop them.
+    if statement.effect == "none" or has_later_results:
+        return None
 
-    This is registered at import, because a new listener fails the threads that are calling the existing ones.
-    """
+    # On PostgreSQL, READ ONLY would also refuse nextval(). On MySQL, asking afterwards would reset FOUND_ROWS().
+    watched.query("START TRANSACTION READ ONLY" if is_mysql else "BEGIN", has_rows=False)
+    writes = WritesSince(watched, NO_MARKS)
+    if not is_mysql and statement.effect in WRITES:
+        watched.query(_LIMIT_LOCK_WAIT)
+
+    return partial(_end_own_transaction, watched, _Watch(scope, writes), action)
+
+
+def _end_own_transaction(watched: WatchedConnection, watch: _Watch, action: str, error: BaseException | None) -> None:
+    ending = "ROLLBACK"
+    try:
+        if error is not None:
+            code = find_error_code(error)
+            if code in _NEEDS_OWN_TRANSACTION or (watch.writes.looks_written and code.startswith(_WRITE_HAS_FAILED)):
+                watch.scope.refuse(action)
+        elif watched.vendor == "postgresql" and watch.writes.exist():
+            watch.scope.refuse(action)
+        else:
+            ending = "COMMIT"
+    finally:
+        with suppress(Exception) if error else nullcontext():  # The first error says why the connection is broken.
+            watched.query(ending, has_rows=False)
+
+
+def find_refusing_scope(watched: WatchedConnection) -> HandlerScope | None:
+    """Return the current call of a handler, if it must not write on this connection."""
     scope = find_scope()
-    context = parameters_and_context[-1]
-    if scope is None or context is None:
-        return
+    if scope is None or not scope.refuses_writes_on(watched.connection):
+        return None
 
-    connection: Connection = context.root_connection
-    if scope.refuses_writes_on(connection) and not is_borrowing(connection.engine):
-        check_statement(scope, connection.engine, statement, lambda: nullcontext(connection))
+    engine = watched.find_engine()
+    return scope if engine is not None and _is_same_database(engine, scope.engine) and not _is_exempt() else None
 
 
 def _is_exempt() -> bool:
@@ -116,7 +179,9 @@ def _is_exempt() -> bool:
 
 
 def _is_same_database(first: Engine, second: Engine) -> bool:
-    if same_engine(first, second):
+    from pillarbox.db.connections.sqlite import is_in_memory  # It imports SQLAlchemy.
+
+    if first.dialect == second.dialect:  # An engine shares its dialect with its copies.
         return True
     if not first.url.database or is_in_memory(first.url):
         return False

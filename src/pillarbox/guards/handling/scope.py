@@ -6,7 +6,7 @@ Every Django process imports this module, so it must not import SQLAlchemy.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final, NoReturn
 
@@ -96,6 +96,30 @@ class HandlerScope:
 def find_scope() -> HandlerScope | None:
     """Return the call that the current code belongs to. That call may have ended."""
     return _scope.get()
+
+
+@contextmanager
+def guard_task(
+    name: str, engine: Engine, get_connections: Callable[[], Container[object]], *, has_record: bool
+) -> Iterator[None]:
+    """Surround a function with ``@once``. The caller must commit next.
+
+    Without an inbox record, a function that a handler or another task calls stays under that caller's guard.
+    """
+    caller = find_scope()
+    if not has_record and caller is not None and not caller.has_ended:
+        yield
+        return
+
+    scope = HandlerScope(name, engine, get_connections)
+    with scope.running():
+        yield
+    scope.accept()
+
+
+def allow_if_recorded(has_record: bool) -> AbstractContextManager[None]:
+    """Surround the transaction of ``@once``. With its own inbox record, a retry of its caller does not repeat it."""
+    return separate_transaction() if has_record else nullcontext()
 
 
 @contextmanager

@@ -17,23 +17,33 @@ import weakref
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, Protocol
 
 from sqlalchemy import Connection, Engine, SingletonThreadPool, StaticPool, Transaction, event
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session, SessionTransaction
 
-from pillarbox.core.consumer.handlers.registry import Handler
 from pillarbox.db.application.transaction_state import is_autocommit
 from pillarbox.db.drivers.private_sqlalchemy import get_session_binds, observe_changes, session_has_opened
 from pillarbox.errors import UncommittedWritesError
-from pillarbox.guards.adding.one_database import has_hidden_write
-from pillarbox.guards.statement import find_called_names, looks_like_read
+from pillarbox.guards.hidden_writes import NO_MARKS, WritesSince
+from pillarbox.guards.history import After, WatchedConnection
+from pillarbox.guards.statement import WRITES, Statement
+from pillarbox.guards.watch_sqlalchemy import watch
 from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
 
 _LOG_KEY: Final = "_pillarbox_log"  # An attribute of the session, because applications copy Session.info.
+
+
+class Handler(Protocol):
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def atomic(self) -> bool: ...
 
 
 class _Call:
@@ -112,8 +122,8 @@ def _create_error(handler: Handler) -> UncommittedWritesError:
     return UncommittedWritesError(
         f"The handler {handler.name!r} has finished, but left uncommitted writes in a session. They were rolled back."
         " The event is not retried, and a replay repeats the whole handler.",
-        fix="Commit the session in the handler or in a middleware. A CALL or WITH statement that only reads also needs"
-        " commit() or close(). Then replay the event, or make the missing writes yourself and discard it.",
+        fix="Commit the session in the handler or in a middleware. Then replay the event, or make the missing writes"
+        " yourself and discard it.",
     )
 
 
@@ -132,7 +142,8 @@ def _roll_back_uncommitted_writes(call: _Call) -> bool:
         others = log.find_running_users()
         calls = [user for user in others if isinstance(user, _Call)]
         is_used_outside_handlers = len(calls) < len(others)
-        if is_used_outside_handlers or not log.has_uncommitted_writes(session):
+        may_ask = not others and session in call.connected_sessions  # Nobody else is using its connections.
+        if is_used_outside_handlers or not log.has_uncommitted_writes(session, may_ask=may_ask):
             continue
 
         has_lost_writes = True
@@ -157,10 +168,10 @@ def _close_read_transactions(call: _Call) -> bool:
     has_lost_writes = False
     for session in list(call.connected_sessions):
         log: _SessionLog = vars(session)[_LOG_KEY]
-        if log.has_outer_connection or log.find_running_users() or log.has_uncommitted_writes(session):
+        if log.has_outer_connection or log.find_running_users() or log.has_uncommitted_writes(session, may_ask=True):
             continue
 
-        has_lost_writes = has_lost_writes or log.has_called_writing_function()
+        has_lost_writes = has_lost_writes or log.has_hidden_write()
         transaction = session.get_nested_transaction() or session.get_transaction()
         while transaction is not None:
             try:
@@ -183,41 +194,45 @@ class _SessionLog:
     def __init__(self, session: Session) -> None:
         self._session = weakref.ref(session)
         self._users: set[_User] = set()
-        self._written: set[Transaction] = set()
-        self._called_names: dict[Transaction, set[str]] = {}
+        self._transactions: dict[WritesSince, Transaction] = {}
+        self._written: set[WritesSince] = set()  # Those in which a statement that looks like a write has succeeded.
         self.has_outer_connection = False
 
     def begin(self, session: Session) -> None:
         # Assign these together, because another thread may share the session.
-        self._users, self._written, self._called_names, self.has_outer_connection = set(), set(), {}, False
+        self._users, self._written, self._transactions, self.has_outer_connection = set(), set(), {}, False
         observe_changes(session, self._record_change)
         self._record_use()
         if session.dirty:  # A modification has begun this transaction, possibly before the session was observed.
             self._record_change()
 
     def add_connection(self, connection: Connection) -> None:
-        event.listen(connection, "before_cursor_execute", self._before_statement)
-        event.listen(connection, "after_cursor_execute", self._after_statement)
+        watched, transaction = watch(connection), connection.get_transaction()
+        assert transaction is not None
+        writes = WritesSince(watched, NO_MARKS if watched.vendor == "postgresql" else None)
+        self._transactions[writes] = transaction
+        watched.history.checks.append(partial(self._before_statement, writes))
         self._record_connection_use(connection)
 
     def find_running_users(self) -> list[_User]:
         return [user for user in tuple(self._users) if _is_running(user)]
 
-    def has_uncommitted_writes(self, session: Session) -> bool:
+    def has_uncommitted_writes(self, session: Session, *, may_ask: bool) -> bool:
+        """With ``may_ask``, the server decides about the statements that look like writes."""
         if session.new or session.deleted or any(map(session.is_modified, session.dirty)):
             return True
-        return any(transaction.is_active for transaction in tuple(self._written))
+        return any(self._is_open(writes) and (not may_ask or _ask(writes)) for writes in tuple(self._written))
 
-    def has_called_writing_function(self) -> bool:
+    def has_hidden_write(self) -> bool:
         """Ask the server whether a query such as ``SELECT place_order()`` has written in an open transaction."""
-        try:
-            return any(
-                transaction.is_active and has_hidden_write(transaction.connection, names)
-                for transaction, names in list(self._called_names.items())
-            )
-        except SQLAlchemyError as error:  # The transaction is broken, so the handler could not have committed it.
-            _log.debug("cannot check a handler's second session for writes: %s", error)
+        candidates = [writes for writes in self._transactions if writes.may_be_written and not writes.looks_written]
+        return any(self._is_open(writes) and _ask(writes) for writes in candidates)
+
+    def _is_open(self, writes: WritesSince) -> bool:
+        transaction = self._transactions.get(writes)
+        if transaction is None or not transaction.is_active:
             return False
+        return transaction.connection.invalidated or not is_autocommit(transaction.connection)
 
     def _record_use(self) -> _User:
         call = _call.get()
@@ -247,23 +262,27 @@ class _SessionLog:
         if session is not None and isinstance(user, _Call) and user.can_close(connection):
             user.connected_sessions.add(session)
 
-    def _before_statement(self, connection: Connection, *_others: Any) -> None:
-        self._record_connection_use(connection)
+    def _before_statement(self, writes: WritesSince, watched: WatchedConnection, statement: Statement) -> After | None:
+        self._record_connection_use(watched.connection)
         session = self._session()
         if session is not None:
             observe_changes(session, self._record_change)  # The statement may load objects after an expunge_all().
 
-    def _after_statement(self, connection: Connection, _cursor: Any, statement: str, *_others: Any) -> None:
-        transaction = connection.get_transaction()
-        if transaction is None:
-            return
+        writes.before_statement(watched, statement)
+        return partial(self._after_write, writes) if statement.effect in WRITES else None
 
-        if looks_like_read(statement):
-            if names := find_called_names(statement):
-                self._called_names.setdefault(transaction, set()).update(names)
-        elif not is_autocommit(connection):
-            self._written.add(transaction)
+    def _after_write(self, writes: WritesSince, error: BaseException | None) -> None:
+        if error is None and self._is_open(writes):
+            self._written.add(writes)
             self._record_change()
+
+
+def _ask(writes: WritesSince) -> bool:
+    try:
+        return writes.exist()
+    except SQLAlchemyError as error:
+        _log.debug("cannot check a handler's second session for writes: %s", error)
+        return writes.looks_written
 
 
 @event.listens_for(Session, "after_transaction_create")

@@ -9,46 +9,23 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, Final, NoReturn
-from weakref import WeakSet
+from typing import Final, NoReturn
 
-from sqlalchemy import Connection, Engine, Transaction, event
-from sqlalchemy.engine import ExceptionContext
+from sqlalchemy import Connection, Transaction, event
 
-from pillarbox.db.application.transaction_state import ends_transaction
 from pillarbox.db.connections.pooler import leads_to_pooler
 from pillarbox.errors import HandlerEndedTransactionError, InvalidHandlerError, PillarboxError, SessionClosedError
-from pillarbox.guards.adding.one_database import calls_writing_function
 from pillarbox.guards.handling.connection_state import SET_LOCALLY, SETS_BEHIND_POOLER, ConnectionState
 from pillarbox.guards.handling.scope import find_scope
-from pillarbox.guards.statement import find_called_names, looks_like_read, writes_business_data
+from pillarbox.guards.hidden_writes import WritesSince
+from pillarbox.guards.history import After, WatchedConnection
+from pillarbox.guards.statement import Statement
+from pillarbox.guards.watch_sqlalchemy import watch
 
 ROLLED_BACK: Final = (
     "rolled back or closed its session (or caught an error from a flush or from a `with session.begin():` block, which"
     " also rolls back)"
 )
-
-_RUNNING_IN: Final = "_pillarbox_running_in"  # An attribute of a statement's execution context.
-
-
-class StatementsSinceCommit:
-    """The statements after a handler's latest deferred commit, which a rollback would undo in a request."""
-
-    def __init__(self) -> None:
-        self.started = self.finished = 0
-        self._has_write = False
-        self._called_names: set[str] = set()
-
-    def start(self, statement: str) -> None:
-        self.started += 1
-        self._has_write = self._has_write or not looks_like_read(statement)
-        if not self._has_write:
-            self._called_names.update(find_called_names(statement))
-
-    def are_successful_reads(self, connection: Connection) -> bool:
-        if self._has_write or self.finished != self.started:
-            return False
-        return not calls_writing_function(connection, self._called_names)
 
 
 class TransactionGuard:
@@ -60,7 +37,7 @@ class TransactionGuard:
     Attributes:
         is_active: The application's code is running, inside `protect`.
         has_written: A statement may have written business data since this attribute was last reset.
-        since_commit: Records the statements until the handler ends, once its deferred commit has set this attribute.
+        since_commit: The writes after the handler's latest deferred commit, which a rollback would undo in a request.
         left_open: The guard has refused a commit. SQLAlchemy now considers the transaction finished, but it is still
             open on the server.
         state: The settings and other state that handlers have left on the connection.
@@ -72,19 +49,19 @@ class TransactionGuard:
         self.is_active = False
         self.has_written = False
         self.left_open = False
-        self.since_commit: StatementsSinceCommit | None = None
-        self.state = ConnectionState(connection.dialect.name)
+        self.since_commit: WritesSince | None = None
+        self.state = ConnectionState()
         self.is_waiting = False
         self._sent_at = 0.0
-        self._running = WeakSet[Any]()  # The execution contexts of the handlers' statements that have no result yet.
+        self._running = list[None]()  # An item for each statement of a handler that has no result yet, in any thread.
         self._handler_name = ""
         self._transaction: Transaction | None = None
         self._refusal: PillarboxError | None = None
         self._unfinished_statements = 0
 
         event.listen(connection, "commit", self._on_real_commit)
-        event.listen(connection, "before_cursor_execute", self._before_statement)
-        event.listen(connection, "after_cursor_execute", self._after_statement)
+        self.watched = watch(connection)
+        self.watched.checks.append(self.check_statement)
 
     @contextmanager
     def protect(self, handler_name: str) -> Iterator[None]:
@@ -120,12 +97,12 @@ class TransactionGuard:
             )
 
     @contextmanager
-    def statement(self, sql: str = "", parameters: Any = None) -> Iterator[None]:
-        """Check and count a statement that uses the same connection but bypasses SQLAlchemy, as Django's ORM does."""
-        self._start_statement(sql, parameters)
+    def statement(self) -> Iterator[None]:
+        """Count a statement that uses the same connection but bypasses SQLAlchemy."""
+        self._unfinished_statements += 1
         with self.waiting():
             yield
-        self._finish_statement()
+        self._unfinished_statements -= 1
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
@@ -193,61 +170,42 @@ class TransactionGuard:
             self.left_open = True
             self.refuse("tried to commit the consumer's transaction", "Call session.commit() or connection.commit().")
 
-    def _before_statement(
-        self, connection: Connection, _cursor: Any, statement: str, parameters: Any, context: Any, _many: bool
-    ) -> None:
+    def check_statement(self, watched: WatchedConnection, statement: Statement) -> After:
+        """Check and count a statement on the guarded connection, or on the Django connection that it borrows."""
         scope = find_scope()
-        if scope is not None and scope.has_ended and connection in scope.get_connections():
+        if scope is not None and scope.has_ended and watched.connection in scope.get_connections():
             scope.check_usable()  # A task of an earlier call must not write into this transaction.
-            self.state.record(statement, parameters)  # It comes from a listener.
+            self.state.record(statement)  # It comes from a listener.
 
-        self._start_statement(statement, parameters)
-        self._sent_at = time.monotonic()
-        if self.is_active and context is not None:
-            self._running.add(context)
-            setattr(context, _RUNNING_IN, self._running)
+        if not self.is_active:
+            self._unfinished_statements += 1
+            return self._count_finished
 
-    def _after_statement(
-        self, _connection: Connection, _cursor: Any, _statement: str, _parameters: Any, context: Any, _many: bool
-    ) -> None:
-        _mark_finished(context)
-        self._finish_statement()
+        if statement.ends_transaction:
+            self.refuse(
+                f"tried to end the transaction with {statement.describe()!r}",
+                "Remove that statement, or run it on a separate connection.",
+            )
 
-    def _start_statement(self, statement: str, parameters: Any) -> None:
-        if self.is_active:
-            if ends_transaction(statement, self.connection.dialect.name):
-                first_words = " ".join(statement.split()[:3])
-                self.refuse(
-                    f"tried to end the transaction with {first_words!r}",
-                    "Remove that statement, or run it on a separate connection.",
-                )
+        if self.state.record(statement) and leads_to_pooler(self.connection):
+            self.refuse(SETS_BEHIND_POOLER, SET_LOCALLY, InvalidHandlerError)
 
-            if self.state.record(statement, parameters) and leads_to_pooler(self.connection):
-                self.refuse(SETS_BEHIND_POOLER, SET_LOCALLY, InvalidHandlerError)
-
-            if not self.has_written:
-                self.has_written = writes_business_data(statement)
-            if self.since_commit is not None:
-                self.since_commit.start(statement)
+        self.has_written = self.has_written or statement.effect == "data"
+        if self.since_commit is not None and statement.effect == "unknown" and not self.has_written:
+            self.since_commit.before_statement(watched, statement)
 
         self._unfinished_statements += 1
+        self._sent_at = time.monotonic()
+        self._running.append(None)
+        return self._finish_running
 
-    def _finish_statement(self) -> None:
-        self._unfinished_statements -= 1
-        if self.since_commit is not None:
-            self.since_commit.finished += 1
+    def _finish_running(self, error: BaseException | None) -> None:
+        self._running.pop()
+        self._count_finished(error)
 
-
-@event.listens_for(Engine, "handle_error")
-def _after_error(error: ExceptionContext) -> None:
-    """Note that a statement has failed. SQLAlchemy has no such event for a single connection."""
-    _mark_finished(error.execution_context)
-
-
-def _mark_finished(context: object) -> None:
-    running = getattr(context, _RUNNING_IN, None)
-    if running is not None:
-        running.discard(context)
+    def _count_finished(self, error: BaseException | None) -> None:
+        if error is None:
+            self._unfinished_statements -= 1
 
 
 @contextmanager

@@ -9,6 +9,7 @@ from sqlalchemy.orm import Session
 from pillarbox import Inbox, Received
 from pillarbox.core.inbox.once import OnceHandler
 from pillarbox.guards.handling.connection_state import ConnectionState
+from pillarbox.guards.statement import read_statement
 from pillarbox_lab.conformance.consumer_harness import Thing, write_effect
 from tests.support.consumer import any_driver
 from tests.support.consumer.any_driver import Service
@@ -82,6 +83,48 @@ def test_batch_handler_with_set_local_keeps_its_batches(service: Service) -> Non
     assert (stats.batches_split, len(transactions) < 6) == (0, True)
 
 
+@on_postgres
+def test_batch_handler_for_two_types_with_set_local_gets_a_transaction_for_each_call(service: Service) -> None:
+    consumer = service.harness.consumer(database=service.sessions, workers=1, batch=12)
+    calls = []
+
+    def handle(events: list[Received], session: Session) -> None:
+        calls.append((len(events), session.scalar(text("SELECT current_setting('app.tenant', true)")) or None))
+        session.execute(text("SET LOCAL app.tenant = 'a'"))
+
+    for event_type in ("thing.happened", "thing.vanished"):
+        consumer.on_batch(event_type)(handle)
+
+    types = ["thing.happened", "thing.vanished"] * 12
+    service.harness.send(*[service.harness.message(n, key=f"k{n}", event_type=name) for n, name in enumerate(types)])
+    with consumer.start() as running:
+        service.harness.wait_until_finished(running, consumer, 24)
+    assert (consumer.stats.applied, {tenant for _, tenant in calls}, len(calls) < 12) == (24, {None}, True)
+
+
+LOCK_SQL = {
+    "postgresql": ("SELECT pg_backend_pid()", "SELECT pg_advisory_lock({})", "SELECT pg_advisory_unlock({})"),
+    "mysql": ("SELECT CONNECTION_ID()", "SELECT GET_LOCK('state {}', 1)", "SELECT RELEASE_LOCK('state {}')"),
+}
+
+
+@on_sync_servers
+@pytest.mark.matrix("each_case_and_database")
+@pytest.mark.parametrize("is_released", [True, False])
+def test_only_a_lock_that_is_still_held_costs_a_new_connection(service: Service, is_released: bool) -> None:
+    find_id, lock, unlock = LOCK_SQL[service.engine.name]
+    ids = set()
+
+    def work(session: Session, event: Received[Thing]) -> None:
+        ids.add(number := session.scalar(text(find_id)))
+        session.execute(text(lock.format(number)))
+        if is_released:
+            session.execute(text(unlock.format(number)))
+
+    stats = service.consume(service.consumer(work, workers=1, batch=1), 8).stats
+    assert (stats.applied, len(ids) < 4 if is_released else len(ids) == 8) == (8, True)
+
+
 @on_sync_drivers
 def test_execution_options_do_not_reach_the_next_event_of_a_batch(service: Service) -> None:
     seen = []
@@ -120,13 +163,18 @@ def test_plain_set_under_once_does_not_return_to_the_pool(service: Service) -> N
         ("postgresql", "SET local_preload_libraries = ''", None, "connection"),
         ("postgresql", "SELECT set_config('a', 'b', FALSE)", None, "connection"),
         ("postgresql", "SELECT set_config(%(a)s, %(b)s, %(c)s)", {"a": "a", "b": "b", "c": False}, "connection"),
-        ("postgresql", "SELECT pg_try_advisory_lock(1)", None, "connection"),
+        ("postgresql", "SELECT set_config('a', CAST(%(b)s AS text), true)", {"b": False}, "transaction"),
+        ("postgresql", "SELECT set_config('a', coalesce(%s, 'off'), %s)", (False, True), "transaction"),
+        ("postgresql", "SELECT set_config($1, $2, $3::BOOLEAN)", ("a", True, False), "connection"),
+        ("postgresql", "SELECT set_config('a', 'b', true), set_config('c', 'd', 'f')", None, "connection"),
+        ("postgresql", "SELECT set_config('a', 'b', is_local) FROM t", None, "connection"),
+        ("postgresql", "UPDATE t -- not a counter; set once\nSET n = '; set x'", None, "none"),
         ("mysql", "SET LOCAL time_zone = '+01:00'", None, "connection"),
         ("mysql", "USE acme", None, "connection"),
         ("mysql", "SELECT @n := 1", None, "connection"),
     ],
 )
 def test_how_long_a_statements_state_lasts(dialect: str, statement: str, parameters: Any, expected: str) -> None:
-    state = ConnectionState(dialect)
-    state.record(statement, parameters)
+    state = ConnectionState()
+    state.record(read_statement(statement, dialect, parameters))
     assert (state.is_in_transaction, state.outlasts_transaction) == (expected != "none", expected == "connection")

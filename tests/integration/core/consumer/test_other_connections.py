@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 from celery import Celery
-from sqlalchemy import Engine, NullPool, create_engine, func, insert, select, text
+from sqlalchemy import Engine, NullPool, create_engine, func, insert, inspect, select, text
 from sqlalchemy.event import listen
-from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
 from pillarbox import Event, FailedEvent, FailurePolicy, Inbox, Outbox, Received, RetryPolicy, separate_transaction
@@ -27,6 +27,12 @@ from tests.support.consumer.stored_functions import writing_function
 driver, database, service = any_driver.driver, any_driver.database, any_driver.service
 
 on_each_database = pytest.mark.matrix("each_case_and_database")
+on_postgres = pytest.mark.parametrize("driver", ["postgres+psycopg"], indirect=True)
+on_mysql = pytest.mark.parametrize("driver", ["mysql+pymysql"], indirect=True)
+on_each_mode = pytest.mark.parametrize("options", [{}, {"isolation_level": "AUTOCOMMIT"}], ids=["transaction", "auto"])
+
+TABLE = Note.__table__
+INSERT = f"INSERT INTO {TABLE} (event_id, note) VALUES ('', 'second')"
 
 
 def write_in_session(engine: Engine) -> None:
@@ -41,7 +47,7 @@ def write_many(engine: Engine) -> None:
 
 def write_without_parameters(engine: Engine) -> None:
     with engine.begin() as connection:
-        connection.execution_options(no_parameters=True).exec_driver_sql(f"DELETE FROM {Note.__table__}")
+        connection.execution_options(no_parameters=True).exec_driver_sql(INSERT)
 
 
 def write_on_new_engine(engine: Engine) -> None:
@@ -92,14 +98,134 @@ def test_write_is_refused_and_the_event_is_kept_although_the_handler_catches_the
     assert (list_codes(service, consumer), service.harness.notes()) == (["PB-064"], [])
 
 
+def run_on_second_connection(service: Service, *statements: str, **options: Any) -> list[str]:
+    """Commit the statements in a handler, and return the codes of its dead letters."""
+
+    def work(session: Session, event: Received[Thing]) -> None:
+        with service.harness.database.execution_options(**options).begin() as second:
+            for statement in statements:
+                second.exec_driver_sql(statement)
+
+    return list_codes(service, service.consume(service.consumer(work)))
+
+
+@on_postgres
+@on_each_mode
+@pytest.mark.parametrize(
+    "statement",
+    [
+        f"SELECT ';'; /* why */ {INSERT}",
+        f"EXPLAIN (ANALYZE) {INSERT}",
+        f"LOCK {TABLE} IN ROW EXCLUSIVE MODE; {INSERT}",
+        f"CREATE TEMP TABLE staging (n int) ON COMMIT DROP; {INSERT}",
+        f"{INSERT}; COMMIT",
+        f"DO $$ BEGIN {INSERT}; END $$",
+    ],
+    ids=["select", "explain", "lock", "temporary", "commit", "do"],
+)
+def test_write_behind_a_harmless_keyword_is_refused(service: Service, statement: str, options: Any) -> None:
+    assert (run_on_second_connection(service, statement, **options), service.harness.notes()) == (["PB-064"], [])
+
+
 @on_sync_servers
-@pytest.mark.parametrize("prefix", ["SELECT ';'; /* why */", "EXPLAIN (ANALYZE)", "SET STATEMENT sql_mode = '' FOR"])
-def test_write_behind_a_reading_keyword_is_refused(service: Service, prefix: str) -> None:
+@on_each_mode
+def test_ddl_is_refused(service: Service, options: Any) -> None:
+    service.harness.database.dispose()  # PostgreSQL cannot tell in a session that has had temporary tables.
+    assert run_on_second_connection(service, f"CREATE VIEW second AS SELECT * FROM {TABLE}", **options) == ["PB-064"]
+    assert "second" not in inspect(service.harness.database).get_view_names()
+
+
+@on_postgres
+@pytest.mark.parametrize("reads_first", [True, False])
+def test_copy_on_the_drivers_cursor_is_refused(service: Service, reads_first: bool) -> None:
     def work(session: Session, event: Received[Thing]) -> None:
         with service.sessions.begin() as second:
-            second.execute(text(f"{prefix} DELETE FROM {Note.__table__}"))
+            if reads_first:
+                second.execute(text("SELECT 1"))
+            with second.connection().connection.cursor().copy(f"COPY {TABLE} (event_id, note) FROM STDIN") as rows:
+                rows.write_row(["", "copied"])
 
-    assert list_codes(service, service.consume(service.consumer(work))) == ["PB-064"]
+    assert (list_codes(service, service.consume(service.consumer(work))), service.harness.notes()) == (["PB-064"], [])
+
+
+@on_sync_servers
+@on_each_mode
+def test_write_that_would_wait_for_the_handlers_lock_is_refused(service: Service, options: Any) -> None:
+    def work(session: Session, event: Received[Thing]) -> None:
+        session.execute(text(f"UPDATE {TABLE} SET note = 'own'"))
+        with service.harness.database.execution_options(**options).begin() as second:
+            second.execute(text(f"UPDATE {TABLE} SET note = 'again'"))
+
+    write_in_session(service.harness.database)
+    consumer = service.consumer(work, failures=FailurePolicy(retry=RetryPolicy(max_attempts=1)))
+    assert (list_codes(service, service.consume(consumer)), service.harness.notes()) == (["PB-064"], ["second"])
+
+
+@on_sync_servers
+def test_commit_in_plain_sql_is_checked_too(service: Service) -> None:
+    with writing_function(service.harness.database) as call:
+        codes = run_on_second_connection(service, "BEGIN", call, "COMMIT", isolation_level="AUTOCOMMIT")
+    assert (codes, service.harness.notes()) == (["PB-064"], [])
+
+
+@on_mysql
+@pytest.mark.parametrize("declaration", ["", "READS SQL DATA"])
+def test_procedure_cannot_write_whatever_it_declares(service: Service, declaration: str) -> None:
+    body = INSERT if declaration else f"BEGIN {INSERT}; COMMIT; END"
+    with service.harness.database.begin() as connection:
+        connection.exec_driver_sql("DROP PROCEDURE IF EXISTS save_note")
+        connection.exec_driver_sql(f"CREATE PROCEDURE save_note() {declaration} {body}")
+
+    assert run_on_second_connection(service, "CALL save_note()") == ["PB-064"]
+    assert service.harness.notes() == []
+
+
+@on_mysql
+@on_each_mode
+def test_the_check_does_not_change_found_rows(service: Service, options: Any) -> None:
+    totals = []
+
+    def work(session: Session, event: Received[Thing]) -> None:
+        with service.harness.database.execution_options(**options).begin() as second:
+            for column in ("n", "abs(n)"):
+                second.execute(text(f"SELECT SQL_CALC_FOUND_ROWS {column} FROM (SELECT 1 n UNION SELECT 2) t LIMIT 1"))
+                totals.append(second.scalar(text("SELECT FOUND_ROWS()")))
+
+    service.consume(service.consumer(work))
+    assert totals == [2, 2]
+
+
+@on_sync_servers
+def test_an_allowed_write_does_not_count_against_the_queries_around_it(service: Service) -> None:
+    def work(session: Session, event: Received[Thing]) -> None:
+        with service.sessions.begin() as second:
+            second.execute(text("SELECT abs(1)"))
+            with separate_transaction():
+                second.execute(text(INSERT))
+            second.execute(text("SELECT abs(1)"))
+
+    assert (service.consume(service.consumer(work)).stats.retried, service.harness.notes()) == (0, ["second"])
+
+
+@on_async_drivers
+@on_each_mode
+def test_async_connection_is_checked_by_the_server_too(service: Service, options: Any) -> None:
+    if service.engine.name == "sqlite":
+        pytest.skip("SQLite has no stored functions.")
+
+    consumer = service.harness.consumer(database=service.sessions)
+    results = []
+
+    @consumer.on("thing.happened")
+    async def handle(event: Received[Thing], session: AsyncSession) -> None:
+        engine = create_async_engine(service.engine.url, poolclass=NullPool, execution_options=options)
+        async with engine.begin() as second:
+            results.append(await second.scalar(text("SELECT abs(-1)")))
+            await second.execute(text(call))
+
+    with writing_function(service.harness.database) as call:
+        service.consume(consumer)
+    assert (list_codes(service, consumer), set(results), service.harness.notes()) == (["PB-064"], {1}, [])
 
 
 @on_sync_servers
@@ -116,14 +242,11 @@ def test_on_error_does_not_drop_the_event(service: Service) -> None:
 
 @on_sync_servers
 @on_each_database
-def test_query_that_calls_a_writing_function_is_refused(service: Service) -> None:
-    def work(session: Session, event: Received[Thing]) -> None:
-        with service.sessions.begin() as second:
-            second.execute(text(call))
-
+@on_each_mode
+def test_query_that_calls_a_writing_function_is_refused(service: Service, options: Any) -> None:
     with writing_function(service.harness.database) as call:
-        consumer = service.consume(service.consumer(work))
-    assert (list_codes(service, consumer), service.harness.notes()) == (["PB-064"], [])
+        codes = run_on_second_connection(service, call, **options)
+    assert (codes, service.harness.notes()) == (["PB-064"], [])
 
 
 @on_sync_servers

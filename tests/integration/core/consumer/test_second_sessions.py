@@ -226,7 +226,7 @@ def test_finished_handler_without_a_transaction_is_not_repeated(service: Service
     service.consume(consumer, 5)
     assert (sorted(emails), list_codes(service, consumer)) == ([0, 1, 2, 3, 4], ["PB-061"] * 5)
     error = service.harness.dead_letters(consumer)[0].error
-    assert all(text in error for text in ("has finished", "a replay repeats", "CALL or WITH", "commit() or close()"))
+    assert all(text in error for text in ("has finished", "a replay repeats", "Commit the session"))
 
 
 @on_sync_servers

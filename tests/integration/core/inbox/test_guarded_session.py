@@ -194,16 +194,13 @@ def test_rollback_fails_a_handler_that_returns_normally(connection: Connection) 
         connection.rollback()
 
 
-def test_statement_that_bypasses_sqlalchemy_is_checked_and_counted(connection: Connection) -> None:
+def test_statement_that_bypasses_sqlalchemy_is_counted(connection: Connection) -> None:
     guard = TransactionGuard(connection)
-    with pytest.raises(HandlerEndedTransactionError), guard.protect("commits"), guard.statement("COMMIT"):
-        pytest.fail("The statement must not run.")
-
-    with guard.protect("fails"), suppress(OSError), guard.statement("SELECT 1"):
+    with guard.protect("fails"), suppress(OSError), guard.statement():
         raise OSError
     assert guard.has_unfinished_statement
 
-    with guard.protect("succeeds"), guard.statement("SELECT 1"):
+    with guard.protect("succeeds"), guard.statement():
         pass
     assert not guard.has_unfinished_statement
 

@@ -389,9 +389,7 @@ def test_closing_a_connection_raises_for_an_event_after_its_commit(
 
 
 @ON_SQLITE
-@pytest.mark.parametrize(
-    "steps", ["add commit", "add rollback", "add write", "write add", "write rollback add", "add commit write"]
-)
+@pytest.mark.parametrize("steps", ["add commit", "add rollback", "add write", "write add", "add commit write"])
 def test_a_connection_that_ends_or_writes_in_its_next_transaction_closes_as_usual(
     engine: Engine, steps: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -401,6 +399,28 @@ def test_a_connection_that_ends_or_writes_in_its_next_transaction_closes_as_usua
             actions[step](connection)
 
     assert list_errors(caplog) == []
+
+
+@ON_SQLITE
+@pytest.mark.parametrize("is_closed", [True, False], ids=["closed", "abandoned"])
+@pytest.mark.parametrize("follows_rollback", [True, False])
+def test_a_connection_that_discards_only_events_logs_that_once_and_does_not_raise(
+    engine: Engine, is_closed: bool, follows_rollback: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    connection = engine.connect()
+    if follows_rollback:
+        add(connection)
+        write_order(connection)
+        connection.rollback()
+
+    add(connection)
+    if is_closed:
+        connection.close()
+    del connection
+    gc.collect()
+
+    assert len(list_errors(caplog)) == 1
+    assert f"A connection was {'closed' if is_closed else 'abandoned'} without a commit, so 1 event" in caplog.text
 
 
 @on_drivers("sqlite-aiosqlite", "postgres-asyncpg", fixture="async_engine")

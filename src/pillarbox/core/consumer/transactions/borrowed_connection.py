@@ -177,9 +177,9 @@ class BorrowedConnection:
         self._opened = opened
 
     def _is_reusable(self, opened: OpenConnection) -> bool:
-        if opened.guard.left_open or opened.guard.state.outlasts_transaction:
-            return False
-        return not (opened.connection.closed or opened.connection.invalidated)
+        guard = opened.guard
+        is_lost = opened.connection.closed or opened.connection.invalidated
+        return not (is_lost or guard.left_open or guard.state.is_left(guard.watched))
 
     def _connect(self) -> OpenConnection:
         borrower = self._borrower

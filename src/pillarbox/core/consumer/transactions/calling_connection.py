@@ -24,7 +24,6 @@ from pillarbox.core.consumer.transactions.handler_sessions import HandlerSession
 from pillarbox.errors import HandlerTimeoutError
 from pillarbox.guards.handling.deferred_commit import DeferredCommit
 from pillarbox.guards.handling.handler_connection import HandlerConnection
-from pillarbox.guards.handling.other_connections import create_scope
 from pillarbox.guards.handling.scope import HandlerScope
 from pillarbox.guards.handling.second_sessions import watch_call
 from pillarbox.support.text.logs import get_logger
@@ -63,7 +62,8 @@ class CallingConnection(BorrowedConnection):
             return
 
         self._switch_to([event.id for event in events])
-        scope = create_scope(handler.name, self.engine, self._list_own_connections())
+        own_connections = self._list_own_connections()
+        scope = HandlerScope(handler.name, self.engine, lambda: own_connections)
         self._scopes.append(scope)
 
         with self._lend_connection(scope) as (bind, connection):

@@ -1,0 +1,134 @@
+"""Insert events in the caller's transaction, with SQLAlchemy or Django. ``guards/rules.py`` lists the checks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import groupby
+from typing import Any
+
+from sqlalchemy import Connection, TwoPhaseTransaction
+from sqlalchemy.engine import ExceptionContext
+from sqlalchemy.exc import DBAPIError
+
+from pillarbox.core.outbox import ordering
+from pillarbox.core.outbox.drafts import SizeLimits, total_size
+from pillarbox.core.outbox.sql.insert import (
+    ConnectionExecutor,
+    Executor,
+    Inserted,
+    Row,
+    find_stored_ids,
+    insert_with,
+    refuse_xa_under_debezium,
+)
+from pillarbox.core.outbox.sql.tables import TableInfo, translate_insert_error
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.errors import ErrorKind, classify_error
+from pillarbox.db.naming import PLAIN, Naming
+from pillarbox.db.notify import disable_notify_if_two_phase
+from pillarbox.errors import UnsupportedWithDebeziumError
+from pillarbox.guards import rules
+from pillarbox.guards.history import AddCall, WatchedConnection
+from pillarbox.guards.watch_sqlalchemy import watch
+from pillarbox.support import faultpoints
+
+CreateExecutor = Callable[[Any, Naming], Executor]
+"""Returns an executor for a connection of the framework, and for the outbox with these table names."""
+
+
+def check_add(watched: WatchedConnection, rows: Sequence[Row], limits: SizeLimits) -> tuple[int, int]:
+    """Raise an error unless these rows may join the transaction. Return its new number of events, and their size."""
+    rules.before_add(watched)
+    event_count, size = watched.history.totals
+    totals = event_count + len(rows), size + total_size(rows)
+    limits.check(*totals)
+    return totals
+
+
+def record_add(watched: WatchedConnection, call: ordering.InsertedEvents, create_executor: CreateExecutor) -> None:
+    """Add a call to the transaction's history, and give the guards the steps that need the outbox's own SQL."""
+    history = watched.history
+    if history.find_stored_events is None:
+        history.find_stored_events = partial(_find_stored_events, create_executor)
+        ordering.keep_order_at_commit(watched, lambda connection: create_executor(connection, PLAIN))
+
+    if call.types_by_id:
+        history.calls.append(call)
+
+
+def _find_stored_events(create_executor: CreateExecutor, watched: WatchedConnection) -> list[str]:
+    stored: list[str] = []
+    for naming, calls in groupby(ordering.list_inserted(watched.history), lambda call: call.tables.naming):
+        event_ids = [event_id for call in calls for event_id in call.types_by_id]
+        stored += find_stored_ids(create_executor(watched.connection, naming), event_ids)
+    return stored
+
+
+def write(connection: Connection, rows: Sequence[Row], tables: TableInfo, limits: SizeLimits, may_be_due: bool) -> None:
+    """Insert the rows in a SQLAlchemy connection's transaction, or raise an error that explains why that is unsafe.
+
+    `insert_with` explains ``may_be_due``.
+    """
+    disable_notify_if_two_phase(connection)
+    tables.check_text(rows)
+    if not connection.in_transaction():
+        # The first statement would begin the transaction anyway, but the checks need its history before then.
+        connection.begin()
+
+    watched = watch(connection)
+    totals = check_add(watched, rows, limits)
+    inserted = _insert(watched, ConnectionExecutor(connection, tables.naming), rows, may_be_due)
+    record_add(watched, ordering.describe_insert(watched, tables, rows, inserted, totals), ConnectionExecutor)
+
+
+def _insert(
+    watched: WatchedConnection, executor: ConnectionExecutor, rows: Sequence[Row], may_be_due: bool
+) -> Inserted:
+    connection: Connection = watched.connection
+    was_open = watched.is_open()
+    try:
+        if watched.vendor == "mysql" and isinstance(connection.get_transaction(), TwoPhaseTransaction):
+            refuse_xa_under_debezium(executor)
+        return insert_with(executor, connection.dialect.name, rows, may_be_due=may_be_due)
+    except UnsupportedWithDebeziumError:
+        raise  # Nothing was inserted, so the transaction can continue.
+    except BaseException as error:
+        # PostgreSQL aborts the transaction, and a later COMMIT would silently roll back. MySQL and SQLite undo only the
+        # failed statement, so an event could be stored without the queue rows that make a relay publish it.
+        has_ended = was_open and not connection.invalidated and not watched.is_open()
+        if has_ended or dialect_of(connection).error_aborts_transaction or executor.insert_count > 0:
+            watched.history.calls.append(AddCall(number=watched.history.count, has_failed=True))
+
+        translated = translate_insert_error(error, connection)
+        if translated is None:
+            raise
+        raise translated from error
+
+
+def write_plain(
+    connection: Connection, rows: Sequence[Row], tables: TableInfo, limits: SizeLimits, may_be_due: bool
+) -> None:
+    """Insert the rows like `write`, on a connection from ``PlainConnection.borrow``, which has checked the transaction.
+
+    A driver does not report where a transaction begins, so the limits apply to each call.
+    """
+    tables.check_text(rows)
+    limits.check(events=len(rows), size=total_size(rows))
+
+    executor = ConnectionExecutor(connection, tables.naming)
+    try:
+        insert_with(executor, connection.dialect.name, rows, may_be_due=may_be_due)
+    except (DBAPIError, UnicodeEncodeError) as error:
+        translated = translate_insert_error(error, connection)
+        if translated is None:
+            raise
+        raise translated from error
+
+    faultpoints.reach("outbox.before-commit")
+
+
+def disconnect_if_read_only(context: ExceptionContext) -> None:
+    """After a failover, the pool is full of working connections to a server that no longer accepts writes."""
+    if classify_error(context.original_exception) is ErrorKind.READ_ONLY:
+        context.is_disconnect = True

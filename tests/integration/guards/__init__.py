@@ -1,0 +1,1 @@
+"""The rules that SQLAlchemy and Django share."""
