@@ -61,13 +61,16 @@ class _Call:
         self.handler = handler
         self.engine = engine
         self.thread = threading.current_thread()
-        self.tasks = [_current_task()] if engine.dialect.is_async else None
+        self.tasks = [_current_task()] if engine.dialect.is_async else []
         self.changed_sessions: set[Session] = set()
         self.connected_sessions = weakref.WeakSet[Session]()
 
     def is_current(self) -> bool:
         """Return False in a thread or task that has only inherited the context variables."""
-        return threading.current_thread() is self.thread and (self.tasks is None or _current_task() in self.tasks)
+        if threading.current_thread() is self.thread and not self.engine.dialect.is_async:
+            return True
+        task = _current_task()
+        return task is not None and task in self.tasks
 
     def can_close(self, connection: Connection) -> bool:
         """Return False if the connection needs the handler's own event loop, or is shared with other sessions."""
@@ -89,7 +92,7 @@ def watch_worker(engine: Engine) -> None:
 async def watch_task(coroutine: Awaitable[object]) -> object:
     """Await an async handler, and count the task that runs it as the handler's own."""
     call = _call.get()
-    if call is not None and call.tasks is not None:
+    if call is not None:
         call.tasks.append(_current_task())
     return await coroutine
 

@@ -7,10 +7,12 @@ from contextvars import ContextVar
 import pytest
 from sqlalchemy import create_engine, text
 from sqlalchemy.exc import IntegrityError
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
+from sqlalchemy.pool import NullPool
 
-from pillarbox import ConsumerSettings, Event, FailurePolicy, Pillarbox, Received, RetryPolicy
-from pillarbox.errors import HandlerEndedTransactionError, InvalidHandlerError
+from pillarbox import ConsumerSettings, Event, FailurePolicy, Pillarbox, Received, RetryPolicy, install
+from pillarbox.errors import HandlerEndedTransactionError, InvalidHandlerError, UncommittedWritesError
 from services.waiting import wait_until
 from tests.support.deadlines import FOREVER
 
@@ -45,6 +47,19 @@ def test_the_bind_of_a_session_has_the_name_and_the_url_of_the_engine(box):
     with box.running():
         wait_until(lambda: pages.stats.applied or pages.stats.retried)
     assert seen == [("sqlite", box.database.url)] * 2
+
+
+def test_the_bind_of_an_async_session_has_them_too(sqlite_url, pillarbox_outbox):
+    install(sqlite_url)
+    engine = create_async_engine(sqlite_url.replace("sqlite", "sqlite+aiosqlite", 1), poolclass=NullPool)
+    pages, seen = Pillarbox(engine, broker="database").consumer("pages", sources=["pages"]), []
+
+    @pages.on("page.wanted")
+    async def handle(event: Received, session: AsyncSession):
+        seen.extend((bind.name, bind.url) for bind in (session.get_bind(), session.bind))
+
+    pillarbox_outbox.deliver_to(pages, Event({}, type="page.wanted"))
+    assert seen == [("sqlite", engine.url)] * 2
 
 
 @pytest.mark.matrix("each_case_and_database")
@@ -143,6 +158,17 @@ def test_an_async_handler_that_fails_is_not_recorded(box, pillarbox_outbox, erro
     with pytest.raises((ValueError, RuntimeError)):
         pillarbox_outbox.deliver_to(pages, Event({}, type="page.wanted"))
     assert pillarbox_outbox.deliver_to(pages, Event({}, type="page.wanted")).applied == 1
+
+
+def test_an_async_handler_cannot_leave_uncommitted_writes(box, pillarbox_outbox):
+    pages = box.consumer("pages", sources=["pages"])
+
+    @pages.on("page.wanted")
+    async def fetch(event: Received):
+        Session(box.database).execute(text("DELETE FROM pillarbox_event"))
+
+    with pytest.raises(UncommittedWritesError):
+        pillarbox_outbox.deliver_to(pages, Event({}, type="page.wanted"))
 
 
 def test_an_async_function_that_needs_a_transaction_still_needs_an_async_engine(box):
