@@ -44,18 +44,17 @@ class _Pool:
     """The connections of one process to one database. They are closed when no ``Effects`` object uses them."""
 
     def __init__(self, database: Database) -> None:
-        self._engine = create_own_engine(database, pool_size=POOL_SIZE)
-        self._transactions = self._prepare(self._engine)
+        engine = create_own_engine(database, pool_size=POOL_SIZE)
+        self._transactions = self._prepare(engine)
         self._behind_pooler: Transactions | None = None  # Set until the server has shown whether it is needed.
-        if dialect_of(self._engine) is POSTGRES:
+        if dialect_of(engine) is POSTGRES:
             self._behind_pooler = self._prepare(create_own_engine(database, pool_size=1, overflow=POOL_SIZE - 1))
 
     def get_transactions(self) -> Transactions:
         """The first call connects. Behind a pooler in session mode, each idle connection would keep one of its pool."""
         behind_pooler = self._behind_pooler
-        if behind_pooler and self._transactions.read(leads_to_pooler):
+        if behind_pooler and self._transactions.read(_disconnect_from_pooler):
             self._transactions = behind_pooler
-            self._engine.dispose()
 
         self._behind_pooler = None
         return self._transactions
@@ -66,6 +65,14 @@ class _Pool:
 
         weakref.finalize(self, _dispose_in_process, engine, os.getpid())
         return Transactions(engine, tries=MAX_TRIES if dialect_of(engine).has_server else _SQLITE_TRIES)
+
+
+def _disconnect_from_pooler(connection: Connection) -> bool:
+    """Return whether the connection leads to a pooler. If so, it is closed at the end of its transaction."""
+    is_pooled = leads_to_pooler(connection)
+    if is_pooled:
+        connection.detach()
+    return is_pooled
 
 
 def _close_connection(_driver_connection: object, entry: ConnectionPoolEntry) -> None:

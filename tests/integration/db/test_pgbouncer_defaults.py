@@ -58,7 +58,8 @@ def run_shop(url: str, folder: Path, mode: str, *, processes: int, uses_effects:
 
     (folder / "shop.py").write_text(APPLICATION)
     defaults = f"pool_mode = {mode}\ndefault_pool_size = 20\nserver_round_robin = 0"
-    with own_pgbouncer(url, defaults) as pooled_url, ExitStack() as stack:
+    fail_early = "query_wait_timeout = 15"  # By default, a client waits two minutes for a connection.
+    with own_pgbouncer(url, f"{defaults}\n{fail_early}") as pooled_url, ExitStack() as stack:
         environment = os.environ | {"SHOP": pooled_url, "USES_EFFECTS": "yes" * uses_effects}
         for _ in range(processes):
             command = [sys.executable, "-m", "pillarbox", "--app", "shop:box", "run"]
