@@ -22,9 +22,10 @@ from pillarbox.db.dialects import dialect_of
 from pillarbox.db.queries.event_rows import find_queued_ids
 from tests.support.cli.fixtures import inline as inline
 from tests.support.cli.processes import Inline
-from tests.support.rows_read.history import BACKLOG_START, LAST_ROW_ID, PARKED_EVENTS, SIZE, STATES, History
-from tests.support.rows_read.meter import Meter, count_rows
+from tests.support.rows_read.history import BACKLOG_START, LAST_ROW_ID, PARKED_EVENTS, SIZE, STATES, History, uuid_of
+from tests.support.rows_read.meter import COMBINED_STATEMENTS, Meter, count_rows
 from tests.support.rows_read.scenario import Scenario
+from tests.support.rows_read.usual_run import BACKLOG, UsualRun
 
 MAX_ROWS = 2_000
 """This is less than the rows of any one state or consumer, and less than one partition of the broker."""
@@ -143,10 +144,10 @@ def engine(database_url: str) -> Iterator[Engine]:
     engine.dispose()
 
 
-def describe_excess(meter: Meter) -> list[str]:
+def describe_excess(meter: Meter, max_rows: int = MAX_ROWS) -> list[str]:
     descriptions = []
     for sender, reading in sorted(meter.largest.items()):
-        limit = EXCEPTIONS[sender].rows if sender in EXCEPTIONS else MAX_ROWS
+        limit = EXCEPTIONS[sender].rows if sender in EXCEPTIONS else max_rows
         if reading.rows > limit:
             descriptions.append(f"{sender} read {reading.rows:,.0f} rows (limit: {limit:,}): {reading.sql[:1_000]}")
     return descriptions
@@ -187,6 +188,41 @@ def test_every_statement_reads_a_bounded_number_of_rows(
     assert meter.largest["core.inbox.usage:read_usage"].rows > MAX_ROWS, "the meter has missed a known scan"
     task_queries = {"core.relay.sql.broker_registry:_has_tasks", "db.queries.events:read_task_ids"}
     assert task_queries <= meter.largest.keys(), "the scenario has missed the queries about tasks"
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+@pytest.mark.parametrize("database_name", ["postgres", "mysql", "mysql57", "mariadb"], indirect=True)
+def test_the_usual_statements_read_a_bounded_number_of_rows_beside_a_week_of_events(
+    engine: Engine, inline: Inline, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A batch has 200 to 500 events, so a statement may read only a few rows for each.
+
+    CI runs the test above only on SQLite, which has no prepared plans.
+    """
+    max_rows = MAX_ROWS if engine.name == "postgresql" else 2 * MAX_ROWS  # MySQL counts its temporary tables too.
+    with engine.connect() as connection:
+        History(connection).fill_week()
+    for constant, value in WINDOWS.items():
+        monkeypatch.setattr(f"pillarbox.{constant}", value)
+    monkeypatch.setattr("pillarbox.core.retention.policy._MAX_BACKOFF", 0.0)
+
+    callers = {*EXCEPTIONS, "core.outbox.sql.overtaking:move_if_overtaken"}
+    with count_rows(engine, callers) as meter, closing(UsualRun(engine, "", inline)) as run:
+        meter.final_sizes["pillarbox_inbox_parked"] = BACKLOG
+        try:
+            run.run()
+        finally:  # A statement that times out can also make the run fail.
+            if excess := describe_excess(meter, max_rows):
+                pytest.fail("\n\n".join(excess))
+
+    modules = {sender.partition(":")[0] for sender in meter.largest}
+    assert modules >= {"core.outbox.sql.insert", "core.outbox.sql.overtaking", "core.retention.selection"}
+    assert (COMBINED_STATEMENTS in meter.largest) == (engine.name == "postgresql")
+    pruned_rows = ("event WHERE id = 1", "broker_partition WHERE topic = 'orders' AND first_offset = 0")
+    with engine.connect() as connection:
+        for rows in (*pruned_rows, f"inbox_event WHERE event_id = '{uuid_of(1)}'"):
+            assert not connection.exec_driver_sql(f"SELECT 1 FROM pillarbox_{rows}").all(), f"not pruned: {rows}"
 
 
 @pytest.mark.timeout(300)

@@ -14,6 +14,10 @@ EXPIRED = 256
 PARKED_EVENTS = 3 * SIZE // 2
 """The parked events of `billing`. Dead letters, retries and the held events of one key are a third each."""
 
+WEEK = 100_000
+"""The events of `History.fill_week`. They have `KEYS` different keys."""
+KEYS = 1_000
+
 HEADERS = {"eventType": "order.placed", "occurredAt": "2026-01-01T00:00:00Z"}
 DAY = 86_400
 STATES = ("SENT", "CANCELED", "SCHEDULED", "DEAD", "DISCARDED", "RETRY", "HELD")
@@ -64,7 +68,7 @@ class History:
         if not update_statistics:
             self._analyze()
 
-        self._create_numbers()
+        self._create_numbers(LAST_ROW_ID)
         self._fill_events()
         self._fill_queues()
         self._fill_logs()
@@ -76,6 +80,37 @@ class History:
 
         if update_statistics:
             self._analyze()
+
+    def fill_week(self) -> None:
+        """Fill only the tables that grow in a healthy installation, with events that were published and handled."""
+        self._turn_off_automatic_statistics()
+        self._create_numbers(WEEK)
+
+        added_at = self._spread_over(days=7, count=WEEK, expired=12 * EXPIRED)
+        self._insert(
+            "event",
+            WEEK,
+            id="n",
+            event_id=self._uuid("n"),
+            event_type="'order.placed'",
+            schema_version=1,
+            event_key=self._concat("key-", f"n % {KEYS}"),
+            destination="'orders'",
+            content_type="'application/json'",
+            payload=self._payload,
+            occurred_at=added_at,
+            recorded_at=added_at,
+        )
+        if self._dialect == "postgresql":
+            self._run(f"SELECT setval('pillarbox_event_id_seq', {WEEK})")
+        self._insert("receipt", WEEK, id="n", destination_no=0, sent_at=added_at, relay="'old'", token=1)
+
+        self._fill_topic(WEEK // 16, {"billing": WEEK // 16, "mailer": WEEK // 16})
+        applied_at = self._spread_over(days=30, count=WEEK, expired=12 * EXPIRED)
+        self._insert("inbox_event", WEEK, consumer="'billing'", event_id=self._uuid("n"), applied_at=applied_at)
+
+        self._run("DROP TABLE numbers")
+        self._analyze("event", "receipt", "broker_message", "inbox_event")  # A server analyzes only tables that change.
 
     def find_unfilled_tables(self) -> set[str]:
         counts = {table: self._connection.scalar(text(f"SELECT COUNT(*) FROM {table}")) for table in self._tables}
@@ -89,15 +124,15 @@ class History:
             elif self._dialect == "mysql":
                 self._run(f"ALTER TABLE {table} STATS_AUTO_RECALC = 0, STATS_SAMPLE_PAGES = 10000")
 
-    def _analyze(self) -> None:
-        tables = ", ".join(self._tables)
+    def _analyze(self, *names: str) -> None:
+        tables = ", ".join([f"pillarbox_{name}" for name in names] or self._tables)
         sql = {"postgresql": f"ANALYZE {tables}", "mysql": f"ANALYZE TABLE {tables}", "sqlite": "ANALYZE"}
         self._run(sql[self._dialect])
 
-    def _create_numbers(self) -> None:
+    def _create_numbers(self, count: int) -> None:
         self._run("CREATE TABLE numbers (n bigint PRIMARY KEY)")
         self._run("INSERT INTO numbers VALUES (1)")
-        for power in range(LAST_ROW_ID.bit_length()):
+        for power in range(count.bit_length()):
             self._run(f"INSERT INTO numbers SELECT n + {2**power} FROM numbers")
 
     def _fill_events(self) -> None:
@@ -192,8 +227,11 @@ class History:
         )
 
     def _fill_broker(self) -> None:
-        """Create the topic `orders`. Each partition is so long that reading it exceeds the test's limit."""
         length = SIZE // 3
+        self._fill_topic(length, {"billing": length, "mailer": length, "legacy": EXPIRED})
+
+    def _fill_topic(self, length: int, offsets: dict[str, int]) -> None:
+        """Create the topic `orders`. Each partition is so long that reading it exceeds the test's limit."""
         topic = {"topic": "'orders'", "awaits_consumer": "false"}
         self._insert("broker_partition", 16, **topic, partition_no="n - 1", next_offset=length)
         self._insert(
@@ -206,8 +244,9 @@ class History:
             payload=self._payload,
             published_at=self._spread_over(days=7, count=16 * length),
         )
-        for consumer, offset in (("'billing'", length), ("'mailer'", length), ("'legacy'", EXPIRED)):
-            self._insert("broker_offset", 16, partition_id="n", consumer=consumer, next_offset=offset, owner="''")
+        for consumer, offset in offsets.items():
+            position = {"consumer": f"'{consumer}'", "next_offset": offset}
+            self._insert("broker_offset", 16, partition_id="n", **position, owner="''")
 
     def _fill_inbox(self) -> None:
         handled_id = self._uuid(_row_id("SENT"))

@@ -28,6 +28,9 @@ HELPER_MODULES = (
 )
 """These modules send the statements of their callers."""
 
+COMBINED_STATEMENTS = "db.connections.round_trips:CombinedStatements"
+"""The sender of the statements that go directly to libpq, together with BEGIN or COMMIT."""
+
 ROWS_PER_INDEX_PAGE = 200
 SQLITE_INSTRUCTIONS_PER_ROW = 10
 SQLITE_ROWS_PER_CALLBACK = 100
@@ -49,6 +52,7 @@ class Meter:
 
     def __init__(self, callers: Collection[str]) -> None:
         self._callers = callers
+        self.final_sizes: dict[str, int] = {}  # of the tables that grow while they are measured
         self.largest: dict[str, Reading] = {}
         self._lock = threading.Lock()
 
@@ -171,15 +175,19 @@ def _hook_psycopg(meter: Meter, engine: Engine) -> Iterator[None]:
         first_column = first_columns.get(node.get("Index Name"))
         if first_column and "Index Cond" in node and not re.search(rf"\b{first_column}\b", node["Index Cond"]):
             pages = node["Shared Hit Blocks"] + node["Shared Read Blocks"]
-            return rows + min(pages * ROWS_PER_INDEX_PAGE, sizes[table] * node["Actual Loops"])
+            size = meter.final_sizes.get(table, sizes[table])
+            return rows + min(pages * ROWS_PER_INDEX_PAGE, size * node["Actual Loops"])
         return rows + (node["Actual Rows"] + node.get("Rows Removed by Filter", 0)) * node["Actual Loops"]
 
     def record_plan(notice: psycopg.errors.Diagnostic) -> None:
         text = (notice.message_primary or "").partition("plan:")[2]
-        if " -- sent by " in text:
-            explained = json.loads(text)
-            sql, _, sender = explained["Query Text"].rpartition(" -- sent by ")
-            meter.record(sender, count_in_plan(explained["Plan"]), sql)
+        if not text:
+            return
+
+        explained = json.loads(text)
+        sql, _, sender = explained["Query Text"].partition(" -- sent by ")
+        if sender or sql.startswith("BEGIN") or "; COMMIT" in sql or "PREPARE" in sql:
+            meter.record(sender or COMBINED_STATEMENTS, count_in_plan(explained["Plan"]), sql)
 
     def wrap(execute: Callable[..., Any]) -> Callable[..., Any]:
         def execute_with_sender(cursor: Any, query: Any, *args: Any, **kwargs: Any) -> Any:

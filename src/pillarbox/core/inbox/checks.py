@@ -13,6 +13,12 @@ from pillarbox.core.inbox.deduplication_sql import insert_records
 from pillarbox.db.dialects import POSTGRES, dialect_of
 from pillarbox.db.raw_sql import array_literal, encode_json, execute, one_line, placeholders
 
+HAS_CONSUMER: Final = "(consumer = ?) IS TRUE"
+"""The condition for a list of parked events' IDs. No index can serve it, so the search must use the IDs.
+
+With a plan from when few events were parked, PostgreSQL would otherwise read the whole primary key.
+"""
+
 MAX_CHECKS: Final = 300
 """With three parameters for each event, this stays below the 999 parameters of older SQLite versions."""
 
@@ -58,7 +64,7 @@ def _check(connection: Connection, consumer: str, hashes: Mapping[str, int]) -> 
         UNION ALL
         SELECT {CheckResult.PARKED_OR_ERASED:d}, event_id, 0
         FROM pillarbox_inbox_parked
-        WHERE consumer = ? AND event_id IN ({id_list})
+        WHERE {HAS_CONSUMER} AND event_id IN ({id_list})
         UNION ALL
         SELECT {CheckResult.PARKED_OR_ERASED:d}, event_id, 0
         FROM pillarbox_inbox_erasure
