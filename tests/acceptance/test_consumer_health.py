@@ -100,13 +100,16 @@ def test_a_stopped_consumer_is_reported_with_its_lag_until_it_is_retired(pipelin
 
 @pytest.mark.long
 @pytest.mark.parametrize("pipeline", [KAFKA, RABBITMQ], indirect=True)
-def test_a_stuck_handler_and_a_second_environment_are_named(pipeline: Pipeline, sqlite_url: str) -> None:
+def test_a_stuck_handler_and_a_second_environment_are_named(
+    pipeline: Pipeline, sqlite_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (event_id,) = pipeline.order(1)
     pipeline.relay()
     with consuming(pipeline, pipeline.shop.database, blocked=True):
         status = wait_for_causes(pipeline, "handler-stuck", instances=1)
         assert event_id in status["consumers"][0]["handling"]
         assert event_id in status["findings"][-1]["evidence"][0]
+        monkeypatch.setenv("PILLARBOX_CONSUMER__ALLOW_UNKNOWN_MEMBERS", "true")
         with consuming(pipeline, Shop.create(sqlite_url, "").database):
             wait_for_causes(pipeline, "consumer-shared", instances=1, members=2)
             status = wait_for_causes(pipeline, "consumer-shared", options=("--inbox", sqlite_url), instances=2)

@@ -222,7 +222,7 @@ def nobody_prunes(deployment: ConsumerDeployment) -> Incident:
 
 def staging_shares_the_consumer(deployment: ConsumerDeployment) -> Incident:
     inbox = deployment.create_inbox()
-    staging = deployment.start_consumer(INBOX=inbox)
+    staging = deployment.start_consumer(INBOX=inbox, PILLARBOX_CONSUMER__ALLOW_UNKNOWN_MEMBERS="true")
     until(lambda: deployment.add(10) or deployment.count("handled", inbox), "staging to receive an event")
 
     def fix() -> None:

@@ -55,6 +55,10 @@ class Scenario:
 
         self.proxy.on_request = on_request
 
+    def create_consumer(self, **changes: Any) -> Any:
+        """Return a member behind the proxy. It does not look for other members, so all requests are its source's."""
+        return self.harness.recording_consumer(broker=self.proxy.url, allow_unknown_members=True, **changes)
+
     def send(self) -> None:
         numbers = range(self.sent, self.sent + KEYS)
         self.harness.send(*[self.harness.message(number, key=f"k{number % KEYS}") for number in numbers])
@@ -108,7 +112,7 @@ def test_partitions_are_read_if_the_coordinator_moves_just_after_the_assignment(
         scenario.inject(refuse, lambda api_key, number: api_key == Api.OFFSET_FETCH and number > 3)
         scenario.send()
         options = {"config": PROTOCOLS[protocol]}
-        consumer = scenario.harness.recording_consumer(broker=scenario.proxy.url, broker_options=options)
+        consumer = scenario.create_consumer(broker_options=options)
 
         with consumer.start() as running:
             running.wait_until(scenario.has_handled_all, 30)
@@ -168,7 +172,7 @@ def test_consumer_is_not_ready_while_the_offsets_of_its_assignment_are_refused(o
     with open_scenario() as scenario:
         scenario.inject(refuse, lambda api_key, number: api_key == Api.OFFSET_FETCH and number > 2)
         scenario.send()
-        consumer = scenario.harness.recording_consumer(broker=scenario.proxy.url, broker_options={"timeout": 3})
+        consumer = scenario.create_consumer(broker_options={"timeout": 3})
 
         with consumer.start() as running:
             running.wait_until(lambda: not consumer.health().ready, WAIT)

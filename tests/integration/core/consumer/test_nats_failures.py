@@ -220,7 +220,7 @@ def test_messages_of_a_killed_process_are_redelivered_after_the_ack_wait(nats: N
 
 def test_later_messages_wait_for_one_that_went_to_another_client(harness: ConsumerHarness, nats: Nats) -> None:
     """A frozen process's pull request stays open after a takeover, and can still receive messages."""
-    consumer = harness.recording_consumer("stock")
+    consumer = harness.recording_consumer("stock", allow_unknown_members=True)
     with closing(make_source(nats.broker, "stock", [harness.source], {"prefetch": 1, "ack_wait": 0.6})) as other:
         other.open()
         with consumer.start() as running:

@@ -149,7 +149,7 @@ def test_a_consumer_waits_for_another_client_of_its_queue(rabbit: Rabbit, engine
     other.basic_qos(prefetch_count=1)
     other.basic_consume(queue_name(harness.source), lambda *_: None)
     harness.send(harness.message(1), harness.message(2))
-    consumer = harness.recording_consumer()
+    consumer = harness.recording_consumer(allow_unknown_members=True)
     with consumer.start():
         wait_until(lambda: "another client" in str(consumer.health().errors))
         other.close()
@@ -164,7 +164,7 @@ def waiting_for_unsubscribed_client(rabbit: Rabbit, harness: ConsumerHarness) ->
     other = rabbit.connection.channel()
     other.basic_qos(prefetch_count=1)
     next(other.consume(queue_name(harness.source), inactivity_timeout=30))
-    consumer = harness.recording_consumer()
+    consumer = harness.recording_consumer(allow_unknown_members=True)
     with consumer.start():
         wait_until(lambda: "another client stops reading" in str(consumer.health().errors))
         other.cancel()

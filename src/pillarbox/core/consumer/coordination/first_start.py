@@ -71,7 +71,7 @@ class FirstStart:
         """Recognize a consumer of an earlier release, which recorded nothing if it had only webhooks or tasks."""
         with suppress(DatabaseError):  # A consumer works without the table of heartbeats.
             beats = self._run_sql(partial(heartbeats.read, consumer=self._name), writes=False)
-            if any(not (beat.report.problem or beat.report.stopped) for beat in beats):
+            if any(beat.report.has_connected for beat in beats):
                 return True
 
         return self._run_sql(partial(handler_records.has_events, consumer=self._name), writes=False)
