@@ -25,44 +25,50 @@ django.setup()
 
 from django.core.management import call_command
 from django.db import connection
-from django.db.transaction import atomic
-from pillarbox.frameworks.django import backfill
+from copies.models import Copy
 from shop.models import Product, Tag
 
 call_command("migrate", run_syncdb=True)
 connection.cursor().execute("INSERT INTO shop_product (name) VALUES ('old')")
-import backfill_django
-
 lamp, desk = Product.objects.create(name="lamp"), Product.objects.create(name="desk")
-tag = lamp.tags.create(name="new")
+lamp.tags.create(name="new")
+call_command("pillarbox", "relay", "--until-empty")
+
 Product.objects.filter(name="lamp").update(name="LAMP")
 desk.delete()
-with atomic():
-    tag.name = "sale"
-    tag.save()
-    backfill(tag.product_set.all())
-call_command("pillarbox", "relay", "--until-empty")
+Tag.objects.update(name="sale")
+call_command("pillarbox", "run", "--until-empty")
+call_command("pillarbox", "resync", "--dry-run")
+copy = list(Copy.objects.order_by("pk").values_list())
+assert copy == [(1, "old", []), (2, "LAMP", ["sale"])], copy
+"""
+
+DJANGO_COPY = """
+from django.db import models
+
+class Copy(models.Model):
+    name = models.CharField(max_length=200)
+    tags = models.JSONField()
 """
 
 SQLALCHEMY_SHOP = """
 import subprocess, sys
-from catalog import Base, Product, SessionLocal, publish
+from catalog import Base, Product, Tag, engine
 from sqlalchemy import insert, update
+from sqlalchemy.orm import Session
 
 pillarbox = [sys.executable, "-m", "pillarbox", "--app", "catalog:box"]
+with engine.begin() as connection:
+    Base.metadata.create_all(connection)
+    connection.execute(insert(Product).values(name="old"))
 subprocess.run([*pillarbox, "init"], check=True)
-with SessionLocal.begin() as session:
-    Base.metadata.create_all(session.connection())
-    session.execute(insert(Product).values(name="old"))
-import backfill_sqlalchemy
 
-with SessionLocal(expire_on_commit=False) as session:
-    session.add_all([lamp := Product(name="lamp"), desk := Product(name="desk")])
+with Session(engine) as session:
+    session.add_all([Product(name="lamp", tags=[Tag(name="new")]), desk := Product(name="desk")])
     session.commit()
-    with SessionLocal.begin() as other:
-        other.execute(update(Product).where(Product.id == lamp.id).values(name="LAMP"))
-        publish(other, [lamp.id])
-    lamp.tags = ["sale"]  # This object still has the old name.
+    subprocess.run([*pillarbox, "relay", "--until-empty"], check=True)
+    session.execute(update(Product).where(Product.name == "lamp").values(name="LAMP"))
+    session.execute(update(Tag).values(name="sale"))
     session.delete(desk)
     session.commit()
 subprocess.run([*pillarbox, "relay", "--until-empty"], check=True)
@@ -83,9 +89,11 @@ def test_the_copy_is_exact_and_can_be_repaired(shop: str, database_url: str, tmp
     for directive, code in blocks(PAGE):
         write_block(tmp_path, directive, code)
     (tmp_path / "shop" / "__init__.py").touch()
+    (tmp_path / "copies" / "__init__.py").touch()
+    (tmp_path / "copies" / "models.py").write_text(DJANGO_COPY)
     (tmp_path / "settings.py").write_text(
         f"DATABASES = {{'default': {database(database_url)!r}}}\n"
-        "INSTALLED_APPS = ['pillarbox.frameworks.django', 'shop']\n"
+        "INSTALLED_APPS = ['pillarbox.frameworks.django', 'shop', 'copies']\n"
         "PILLARBOX = {'BROKER': 'database'}\n"
     )
     copy_url = f"sqlite:///{tmp_path / 'search.db'}"
@@ -104,16 +112,21 @@ def test_the_copy_is_exact_and_can_be_repaired(shop: str, database_url: str, tmp
 
     copy = create_engine(copy_url, poolclass=NullPool)
     commands = re.findall(r"^\$ ((?:pillarbox|python) .+)", PAGE.read_text(encoding="utf-8"), re.M)
-    create_table, init, consume, reprocess = map(shlex.split, commands)
+    create_table, init, consume, dry_run, resync = map(shlex.split, commands)
 
     run("python", "-c", shop, DJANGO_SETTINGS_MODULE="settings")
+    if shop is DJANGO_SHOP:  # It has checked the copy of its own consumer.
+        return
+
     run(*create_table)
     run(*init)
     run(*consume, "--until-empty")
     assert_exact()
 
+    run(*dry_run)
     with copy.begin() as connection:
         connection.execute(text("UPDATE product_copies SET name = 'wrong'"))
-    run(*reprocess, "--yes")
+    run(*resync)
+    run("pillarbox", "--app", "catalog:box", "relay", "--until-empty")
     run(*consume, "--until-empty")
     assert_exact()

@@ -20,6 +20,7 @@ from pillarbox.wiring.relays import create_embedded_relay
 
 if TYPE_CHECKING:
     from pillarbox.core.relay import Relay
+    from pillarbox.core.rows.builder import Builder
 
 log = get_logger("pillarbox.application")
 
@@ -30,14 +31,21 @@ class EmbeddedRelay:
     Args:
         configured_database: Returns the database that the application has configured.
         load_config: Returns the configuration of a relay on the given database.
+        create_builders: Returns the builders of the published models for that configuration.
 
     Attributes:
         relay: The relay that is running, or None.
     """
 
-    def __init__(self, configured_database: Callable[[], Database], load_config: Callable[[Database], Config]) -> None:
+    def __init__(
+        self,
+        configured_database: Callable[[], Database],
+        load_config: Callable[[Database], Config],
+        create_builders: Callable[[Config], list[Builder]],
+    ) -> None:
         self._configured_database = configured_database
         self._load_config = load_config
+        self._create_builders = create_builders
         self._last_engine: Engine | None = None
         self._warned_about_engine = False
         self._lock = threading.RLock()
@@ -110,7 +118,8 @@ class EmbeddedRelay:
 
     def _start_relay(self, database: Database) -> None:
         self._stop_relay()
-        relay = create_embedded_relay(self._load_config(database))
+        config = self._load_config(database)
+        relay = create_embedded_relay(config, self._create_builders(config))
         # Assign both together, because other threads read them without the lock.
         self.relay, self._relay_url = self._relay_stack.enter_context(relay.running()), url_of(database)
 

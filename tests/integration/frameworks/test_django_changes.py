@@ -10,6 +10,7 @@ from tests.support.frameworks.django_example import Project
 @pytest.mark.parametrize("database_name", ["sqlite", "postgres", "mysql", "mariadb"], indirect=True)
 def test_the_events_of_a_model_give_an_exact_copy_of_its_rows(database_url: str, tmp_path: Path) -> None:
     project = Project(tmp_path, database_url, ROUTES={"changed": "rows", "deleted": "rows"})
-    project.settings |= {"INSTALLED_APPS": ["catalog", "pillarbox.frameworks.django"], "MIDDLEWARE": []}
+    apps = ["catalog", "pillarbox.frameworks.django", "django.contrib.auth", "django.contrib.contenttypes"]
+    project.settings |= {"INSTALLED_APPS": apps, "MIDDLEWARE": []}
     project.settings["ROOT_URLCONF"] = None
     assert "Ran 0 tests" not in project.manage("test", "catalog", "--keepdb")

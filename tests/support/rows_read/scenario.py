@@ -52,6 +52,7 @@ from tests.support.cli.processes import Inline
 from tests.support.databases.mysql_sessions import list_other_sessions
 from tests.support.deadlines import FOREVER
 from tests.support.ops.dashboard import SECRET, login
+from tests.support.outbox.catalog import APP, Catalog
 from tests.support.rows_read.history import HEADERS, SIZE, event_id, parked_event_id, uuid_of
 from tests.support.servers.redis_server import Streams, own_redis
 
@@ -146,6 +147,7 @@ class Scenario:
         self._prune()
         self._resume_long_keys()
         self._run_command("prune --keep-dead 7d", PILLARBOX_RETENTION__ARCHIVE="table")
+        self._publish_rows()
 
     # The application
 
@@ -158,6 +160,14 @@ class Scenario:
                 stack.enter_context(consumer.start())
             stack.enter_context(_running(relay))
             yield
+
+    def _publish_rows(self) -> None:
+        """Check and remove a small publication, beside the large one of `history.py`."""
+        catalog = Catalog(self._url)
+        catalog.execute("INSERT INTO products (id, name) VALUES (1, 'lamp')")
+        catalog.engine.dispose()
+        self._run_command("resync", PILLARBOX_APP=APP, CATALOG=self._url)
+        self._run_command("unpublish products --yes")
 
     def _deliver_backlog(self) -> None:
         """Publish the outbox's backlog, and let a new consumer start to read it."""

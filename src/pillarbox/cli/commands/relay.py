@@ -40,7 +40,7 @@ def relay(
     from pillarbox.support.process.memory_limit import tuned_memory_management
 
     address = ListenAddress.parse(config.http) if config.http else None
-    relays = RelayGroup(plan_relays(outboxes))
+    relays = RelayGroup(plan_relays(outboxes, context.create_builders))
     outage_timeout = OUTAGE_TIMEOUT if until_empty and timeout is None else None
     http_server = serve(address, monitoring_routes(relays)) if address else nullcontext()
     runs_user_code = context.application is not None or any(map(imports_user_code, outboxes.values()))
@@ -65,6 +65,8 @@ def relay(
     missing_broker = relays.explain_missing_broker() if until_empty and report["remaining"] else ""
     if missing_broker:
         return Result(report, None, ExitCode.UNAVAILABLE, f"Not empty: {missing_broker}.")
+    if unbuilt := relays.explain_unbuilt():
+        return Result(report, None, ExitCode.FAILED, f"Not empty: {unbuilt}.")
     if until_empty and (report["remaining"] or report.get("dead")):
         return Result(report, None, ExitCode.FAILED, _explain_not_empty(report))
 

@@ -7,13 +7,16 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any
 
-from django.db import transaction
+from django.db import connections, transaction
 
 from pillarbox.core.outbox.sql.insert import ConnectionExecutor, Row, find_stored_ids
 from pillarbox.db.schema import inbox_metadata, outbox_meta, outbox_metadata, outbox_partition, outbox_relay
 from pillarbox.frameworks.django import conf, outbox
+from pillarbox.frameworks.django.changes import list_declarations
+from pillarbox.frameworks.django.rows import create_builders
 from pillarbox.frameworks.django.transactions import borrow_connection
 from pillarbox.testing.recorder import OutboxRecorder, Schedule, StoredEvent, parse_stored_event, read_schedule
+from pillarbox.testing.rows import build_events
 
 
 class DjangoRecorder(OutboxRecorder):
@@ -25,14 +28,17 @@ class DjangoRecorder(OutboxRecorder):
 
     @contextmanager
     def listening(self) -> Iterator[None]:
+        _build_row_events()  # Earlier changes do not belong to the block.
         outbox.rows_written.connect(self._on_rows_written)
         try:
             with super().listening():
                 yield
+                _build_row_events()
         finally:
             outbox.rows_written.disconnect(self._on_rows_written)
 
     def clear(self) -> None:
+        _build_row_events()
         super().clear()
         self._written = []
 
@@ -50,6 +56,9 @@ class DjangoRecorder(OutboxRecorder):
         return schedule
 
     def _get_events(self) -> list[StoredEvent]:
+        if self._is_listening:
+            _build_row_events()
+
         rows = {(alias, row.message.event_id): row for alias, row in self._written}
         event_ids = [event_id for _, event_id in rows]
         aliases = {alias for alias, _ in rows}
@@ -68,11 +77,24 @@ class DjangoRecorder(OutboxRecorder):
         return events
 
 
+def _build_row_events() -> None:
+    """Build the events of published models, in each database that the test may use and has not broken."""
+    for alias in conf.current().databases if list_declarations() else ():
+        try:
+            connections[alias].cursor().close()
+        except (AssertionError, RuntimeError):  # This is how Django and pytest-django forbid a database.
+            continue
+
+        if not connections[alias].needs_rollback:
+            build_events(create_builders(alias))
+
+
 @contextmanager
 def captured_events() -> Iterator[OutboxRecorder]:
     """Capture the events that are added in the block and not rolled back.
 
-    This works in every kind of Django test case and needs no broker.
+    This works in every kind of Django test case and needs no broker. It builds the events of published models before it
+    answers and when the block ends, so several changes of a row can give one event.
 
     Yields:
         A `pillarbox.testing.OutboxRecorder`, which you can still use after the block.

@@ -17,6 +17,7 @@ from pillarbox.ops.doctor.checks import (
     operations,
     publishing,
     replication,
+    rows,
     sqs,
     tasks,
     transactions,
@@ -79,6 +80,7 @@ CHECKS: Final = (
     consumers.consumer_order,
     tasks.task_brokers,
     tasks.task_acknowledgment,
+    rows.published_rows,
 )
 """All checks, in the order in which the documentation lists them."""
 

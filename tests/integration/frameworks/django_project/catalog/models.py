@@ -1,9 +1,12 @@
 from uuid import uuid4
 
+from django.contrib.auth.models import User
+from django.contrib.contenttypes.fields import GenericForeignKey, GenericRelation
+from django.contrib.contenttypes.models import ContentType
 from django.db import models
 
 from pillarbox import Event
-from pillarbox.frameworks.django import PublishesChanges
+from pillarbox.frameworks.django import PublishesChanges, publish
 
 
 def describe(row, deleted, **values):
@@ -15,7 +18,7 @@ class Shelf(models.Model):
 
 
 class Tag(models.Model):
-    pass
+    name = models.CharField(max_length=20, default="")
 
 
 class BookQuerySet(models.QuerySet):
@@ -47,7 +50,9 @@ class Book(PublishesChanges, models.Model):
 
     def values(self):
         names = ("isbn", "stock", "hidden", "shelf_id", "display_id", "reserve_id")
-        return {name: getattr(self, name) for name in names} | {"tags": sorted(tag.pk for tag in self.tags.all())}
+        return {name: getattr(self, name) for name in names} | {
+            "tags": sorted([tag.pk, tag.name] for tag in self.tags.all())
+        }
 
 
 class Paperback(Book):
@@ -63,6 +68,8 @@ class Author(PublishesChanges, models.Model):
     name = models.CharField(max_length=20)
 
     def to_event(self, deleted):
+        if deleted:
+            return describe(self, deleted)
         return None if self.name == "secret" else describe(self, deleted, name=self.name)
 
 
@@ -72,7 +79,7 @@ class Coupon(PublishesChanges, models.Model):
     percent = models.IntegerField()
 
     def to_event(self, deleted):
-        return describe(self, deleted, percent=self.percent)
+        return Event({"code": self.code, "percent": self.percent}, type="deleted" if deleted else "changed")
 
 
 class PublishesLinks(PublishesChanges):
@@ -97,3 +104,61 @@ class Club(PublishesLinks, models.Model):
     members = models.ManyToManyField(Member, related_name="clubs", related_query_name="club")
 
     publish_with = ("members",)
+
+
+class Country(models.Model):
+    code = models.CharField(primary_key=True, max_length=2)
+    name = models.CharField(max_length=20)
+
+
+class Note(models.Model):
+    content_type = models.ForeignKey(ContentType, models.CASCADE)
+    object_id = models.CharField(max_length=20)
+    subject = GenericForeignKey()
+
+
+class Setting(models.Model):
+    currency = models.CharField(max_length=3)
+
+
+class Store(models.Model):
+    """Its event reads each kind of relation. `reads` lets a test read something that is not declared."""
+
+    country = models.ForeignKey(Country, models.CASCADE)
+    parent = models.ForeignKey("self", models.SET_NULL, null=True)
+    authors = models.ManyToManyField(Author, through="Contract")
+    notes = GenericRelation(Note)
+
+    def reads(self):
+        return None
+
+    def values(self):
+        return {
+            "country": self.country.name,
+            "authors": sorted(author.name for author in self.authors.all()),
+            "fees": sorted(self.contract_set.values_list("fee", flat=True)),
+            "notes": len(self.notes.all()),
+            "currencies": [setting.currency for setting in Setting.objects.all()],
+            "other": self.reads(),
+        }
+
+
+class Contract(models.Model):
+    store = models.ForeignKey(Store, models.CASCADE)
+    author = models.ForeignKey(Author, models.CASCADE)
+    fee = models.IntegerField(default=0)
+
+
+def describe_values(row, deleted):
+    return describe(row, deleted, **({} if deleted else row.values()))
+
+
+def describe_user(user, deleted):
+    return describe(user, deleted, **({} if deleted else {"groups": [group.name for group in user.groups.all()]}))
+
+
+publish(Store, describe_values, depends_on=["country", "authors", "contract_set", "notes", Setting])
+publish(User, describe_user, depends_on=["groups"])
+publish(
+    Atlas, lambda row, deleted: describe(row, deleted, **({} if deleted else {"maps": row.maps, "stock": row.stock}))
+)

@@ -14,7 +14,7 @@ from django.db import connections
 from pillarbox.cli import main
 from pillarbox.cli.command import Application
 from pillarbox.cli.exit_codes import ExitCode
-from pillarbox.frameworks.django import conf, engines
+from pillarbox.frameworks.django import conf, engines, rows
 from pillarbox.frameworks.django.consumer import discover
 from pillarbox.support.text.masking import MASK
 
@@ -35,7 +35,9 @@ class Command(BaseCommand):
 
     def handle(self, *arguments: str, **options: Any) -> None:
         routes = conf.current().values["ROUTES"]
-        application = Application(engines.project_settings(), discover, routes, engines.find_engine)
+        application = Application(
+            engines.project_settings(), discover, routes, engines.find_engine, rows.create_builders_for
+        )
 
         try:
             with (

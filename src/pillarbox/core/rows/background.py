@@ -1,0 +1,252 @@
+"""The thread in which a relay builds events, and the choice of that relay.
+
+The relay with the lease of partition 0 builds. If it lacks the application's code, another relay does, even on standby.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Final
+
+from pillarbox.core.rows.builder import Builder
+from pillarbox.core.rows.installation import require_triggers
+from pillarbox.db import clock, triggers
+from pillarbox.db.connections import listener
+from pillarbox.db.connections.credentials import Database
+from pillarbox.db.markers import Lane
+from pillarbox.db.outages import OutageTracker
+from pillarbox.db.raw_sql import execute
+from pillarbox.errors import TriggersMissingError
+from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.process.cpu_budget import UNLIMITED, CpuBudget
+from pillarbox.support.text.logs import get_logger
+
+log = get_logger("pillarbox.rows")
+
+PAUSE_FACTOR: Final = 1.0
+"""A batch of a check or a backfill is followed by a pause of this many times its duration."""
+
+_RENEW_SECONDS: Final = 5.0
+_TAKEOVER_SECONDS: Final = 15.0
+_VERIFY_SECONDS: Final = 60.0
+_RETRY_SECONDS: Final = 5.0
+_MIN_POLL_SECONDS: Final = 0.01
+_POLL_SECONDS: Final = 0.05
+_POLL_SECONDS_WITH_NOTIFICATIONS: Final = 0.5
+_STOP_SECONDS: Final = 0.5  # It is safe to abandon a batch.
+
+
+@dataclass(eq=False)
+class _Schedule:
+    """When each task of a publication is next due, in monotonic seconds."""
+
+    builder: Builder
+    outage: OutageTracker
+    is_ours: bool = False
+    claim_at: float = 0.0
+    verify_at: float = 0.0
+    background_at: float = 0.0
+    retry_at: float = 0.0
+
+
+class BackgroundBuilder:
+    """Builds the events of an outbox's publications.
+
+    Args:
+        builders: One for each publication. They share a `RowDatabase`.
+        relay_id: The name under which this process claims them.
+        database: The database whose notifications wake the thread.
+    """
+
+    def __init__(self, builders: Sequence[Builder], relay_id: str, database: Database) -> None:
+        self._schedules = [
+            _Schedule(builder, OutageTracker(log, f"the publication {builder.name}", "its tables", time.monotonic))
+            for builder in builders
+        ]
+        self._rows = builders[0].database
+        self._relay_id = relay_id
+        self._database = database
+        self._woken = threading.Event()
+        self._can_notify = False
+        self._was_leader = False
+
+    @contextmanager
+    def running(self, is_leader: Callable[[], bool] = bool, budget: CpuBudget = UNLIMITED) -> Iterator[None]:
+        """Build until the block ends. Errors are logged, and do not affect publishing."""
+        stopping = threading.Event()
+        thread = create_thread(target=self._run, args=(is_leader, budget, stopping), name="pillarbox-rows", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            stopping.set()
+            self._woken.set()
+            thread.join(_STOP_SECONDS)
+
+    def build_all(self, lanes: Sequence[Lane], is_stopping: Callable[[], bool]) -> bool:
+        """Build in the calling thread, for ``--until-empty``. Return True if there was anything to do."""
+        has_built = False
+        try:
+            for schedule in self._schedules:
+                with self._reporting_errors(schedule):
+                    self._claim(schedule, is_leader=True)
+                    has_built |= schedule.builder.build_all(lanes, is_stopping)
+                    schedule.outage.record_success()
+        finally:
+            self._leave()
+        return has_built
+
+    def describe_unbuilt(self) -> str:
+        """Return why `build_all` has left rows without their events, or an empty string."""
+        for schedule in self._schedules:
+            if schedule.outage.reason or schedule.builder.last_failure:
+                return f"rows of {schedule.builder.name} have no event, see the log and `pillarbox status`"
+        return ""
+
+    def _run(self, is_leader: Callable[[], bool], budget: CpuBudget, stopping: threading.Event) -> None:
+        while not stopping.is_set():
+            self._claim_due(is_leader())
+            if self._list_ours():
+                channel = self._rows.naming(triggers.CHANNEL_SQL)
+                with listener.subscribe(self._database, channel, lambda _: self._woken.set()) as subscription:
+                    self._build_while_ours(is_leader, budget, stopping, subscription)
+            else:
+                self._rows.disconnect()
+                stopping.wait(_POLL_SECONDS_WITH_NOTIFICATIONS)
+
+        self._leave()
+
+    def _build_while_ours(
+        self,
+        is_leader: Callable[[], bool],
+        budget: CpuBudget,
+        stopping: threading.Event,
+        subscription: listener.ChannelSubscription,
+    ) -> None:
+        active_at = time.monotonic()
+        while self._list_ours() and not stopping.is_set():
+            if self._woken.is_set():  # Only one of several concurrent writers notifies, so poll again soon.
+                self._woken.clear()
+                active_at = time.monotonic()
+
+            with budget.charging():
+                due_at = min(map(self._step, self._find_busy()), default=math.inf)
+            budget.pause()
+
+            now = time.monotonic()
+            if due_at == 0:
+                active_at = now
+            max_pause = _POLL_SECONDS_WITH_NOTIFICATIONS if subscription.channel and self._can_notify else _POLL_SECONDS
+            self._woken.wait(min(due_at - now, max(now - active_at, _MIN_POLL_SECONDS), max_pause))
+            self._claim_due(is_leader())
+
+    def _list_ours(self) -> list[_Schedule]:
+        return [schedule for schedule in self._schedules if schedule.is_ours]
+
+    def _find_busy(self) -> list[_Schedule]:
+        """Return the publications that have markers. An idle relay runs only this statement."""
+        ours = self._list_ours()
+        first = "(SELECT lane FROM pillarbox_marker WHERE publication = '{}' ORDER BY lane LIMIT 1)"
+        first_lanes = [first.format(schedule.builder.name) for schedule in ours]
+        with self._reporting_errors(*ours), self._rows.connect() as connection:
+            can_notify = triggers.CAN_NOTIFY_SQL if connection.dialect.name == "postgresql" else "0"
+            sql = f"SELECT {can_notify}, {', '.join(first_lanes)}"
+            self._can_notify, *lanes = execute(connection, self._rows.naming(sql)).one()
+            return [schedule for schedule, lane in zip(ours, lanes, strict=True) if lane is not None]
+        return []
+
+    def _claim_due(self, is_leader: bool) -> None:
+        has_become_leader = is_leader and not self._was_leader
+        self._was_leader = is_leader
+        for schedule in self._schedules:
+            if has_become_leader or time.monotonic() >= schedule.claim_at:
+                with self._reporting_errors(schedule):
+                    self._claim(schedule, is_leader)
+                    schedule.outage.record_success()
+
+    def _step(self, schedule: _Schedule) -> float:
+        """Build a live batch and a background batch. Return when more work is due, or 0 after a live batch."""
+        builder = schedule.builder
+        with self._reporting_errors(schedule):
+            lanes = builder.find_lanes()
+            if Lane.LIVE in lanes:
+                builder.build(Lane.LIVE)
+
+            if Lane.FAILED in lanes and time.monotonic() >= schedule.retry_at:
+                schedule.retry_at = self._build_and_pause(builder, Lane.FAILED)
+
+            background = min(lanes - {Lane.LIVE, Lane.FAILED}, default=None)
+            if background is not None and time.monotonic() >= schedule.background_at:
+                schedule.background_at = self._build_and_pause(builder, background)
+
+            if Lane.LIVE in lanes:
+                return 0.0
+            if background is not None:
+                return schedule.background_at
+
+        return math.inf
+
+    def _build_and_pause(self, builder: Builder, lane: Lane) -> float:
+        """Build a batch, and return when the next one may start."""
+        started_at = time.monotonic()
+        has_failed_again = not builder.build(lane) and lane is Lane.FAILED
+        now = time.monotonic()
+        return now + (_RETRY_SECONDS if has_failed_again else PAUSE_FACTOR * (now - started_at))
+
+    def _claim(self, schedule: _Schedule, is_leader: bool) -> None:
+        """Record this relay as the builder, unless another one is working. Request the periodic check if it is due."""
+        builder = schedule.builder
+        refusal = None
+        if time.monotonic() >= schedule.verify_at:
+            try:
+                require_triggers(builder)
+                schedule.verify_at = time.monotonic() + _VERIFY_SECONDS
+            except TriggersMissingError as error:
+                refusal = error
+
+        with builder.lock() as connection:
+            ages = f"{clock.age(connection, 'seen_at')}, {clock.age(connection, 'checked_at')}"
+            sql = f"SELECT builder, problem, {ages} FROM pillarbox_publication WHERE publication = ?"
+            owner, problem, seen_age, checked_age = builder.execute(connection, sql, builder.name).one()
+
+            is_free = owner in (None, self._relay_id) or bool(problem) or abs(seen_age) > _TAKEOVER_SECONDS
+            schedule.is_ours = refusal is None and (is_free or is_leader)
+            if is_free or schedule.is_ours:
+                sql = f"UPDATE pillarbox_publication SET builder = ?, problem = ?, seen_at = {clock.now(connection)}"
+                arguments = (self._relay_id, refusal and refusal.message, builder.name)
+                builder.execute(connection, f"{sql} WHERE publication = ?", *arguments)
+
+        schedule.claim_at = time.monotonic() + (_RENEW_SECONDS if schedule.is_ours else _TAKEOVER_SECONDS)
+        if refusal is not None:
+            raise refusal
+
+        interval = builder.publication.declaration.check_every
+        is_due = interval is not None and (checked_age is None or abs(checked_age) >= interval)
+        if schedule.is_ours and is_due and not builder.find_lanes() & {Lane.CHECK, Lane.REQUEST}:
+            with builder.lock() as connection:
+                builder.request_check(connection)
+
+    def _leave(self) -> None:
+        """Let another relay take over without waiting."""
+        for schedule in self._schedules:
+            if schedule.is_ours:
+                schedule.is_ours = False
+                with self._reporting_errors(schedule), self._rows.begin() as connection:
+                    sql = "UPDATE pillarbox_publication SET builder = NULL WHERE publication = ? AND builder = ?"
+                    schedule.builder.execute(connection, sql, schedule.builder.name, self._relay_id)
+        self._rows.disconnect()
+
+    @contextmanager
+    def _reporting_errors(self, *schedules: _Schedule) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - The ORMs share no base class for errors, and the markers remain.
+            for schedule in schedules:
+                schedule.is_ours = False
+                schedule.claim_at = time.monotonic() + schedule.outage.record_failure(error, 1.0)
+            self._rows.disconnect()

@@ -1,0 +1,280 @@
+"""Publications of SQLAlchemy models."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from functools import cached_property
+from typing import Any, Final
+from uuid import UUID
+from weakref import WeakValueDictionary
+
+from sqlalchemy import Column, Connection, Dialect, Engine, Table, event, inspect, select, types
+from sqlalchemy.exc import DBAPIError, InvalidRequestError
+from sqlalchemy.orm import (
+    Load,
+    Mapper,
+    ORMExecuteState,
+    Session,
+    make_transient_to_detached,
+    raiseload,
+    with_polymorphic,
+)
+from sqlalchemy.sql import visitors
+
+from pillarbox.core.outbox.drafts import Drafter
+from pillarbox.core.outbox.outbox import Outbox
+from pillarbox.core.rows.builder import Builder
+from pillarbox.core.rows.installation import install_triggers
+from pillarbox.core.rows.publication import Declaration, Join, Path, Publication, Relation, begin_sql
+from pillarbox.db.connections.consumer_engine import is_async_database
+from pillarbox.db.connections.credentials import Database
+from pillarbox.db.connections.engines import Timeouts, create_own_engine
+from pillarbox.db.connections.execution_options import BEGIN_OPTION
+from pillarbox.db.naming import Naming
+from pillarbox.db.triggers import KeyColumn
+from pillarbox.errors import ConfigError
+from pillarbox.events.destination import To
+from pillarbox.events.event import Event
+
+declared_models: Final = WeakValueDictionary[int, "MappedModels"]()
+"""Each application that publishes a model, the newest last. `pillarbox.testing` builds their events."""
+
+_TIMEOUTS: Final = Timeouts(statement=300, lock=60, idle=60)
+
+
+class MappedModels:
+    """The models that one application publishes. ``create_outbox`` returns an outbox with its routes and limits."""
+
+    def __init__(self, create_outbox: Callable[[], Outbox], drafter: Drafter, naming: Naming) -> None:
+        self.create_outbox = create_outbox
+        self.drafter = drafter
+        self.naming = naming
+        self.declarations: dict[str, Declaration] = {}
+
+    def declare(self, declaration: Declaration) -> None:
+        mapper = inspect(declaration.model, raiseerr=False)
+        if not isinstance(mapper, Mapper):
+            raise declaration.refuse("Pass a class that SQLAlchemy maps.")
+        if declaration.name in self.declarations:
+            raise declaration.refuse(f"The name {declaration.name!r} is in use. Pass another name.")
+
+        self.declarations[declaration.name] = declaration
+        declared_models[id(self)] = self
+        metadata = mapper.primary_key[0].table.metadata
+        if not event.contains(metadata, "after_create", self._install_after_create_all):
+            event.listen(metadata, "after_create", self._install_after_create_all)
+
+    def create_builders(self, database: Database | Connection) -> list[Builder]:
+        """Return a builder for each model. With a connection, they work in its transaction."""
+        if not self.declarations:
+            return []
+
+        rows = MappedDatabase(self, database)
+        return [Builder(rows, MappedPublication(each, rows.bind.dialect)) for each in self.declarations.values()]
+
+    def install(self, database: Database | Connection) -> list[str]:
+        begin = (lambda: nullcontext(database)) if isinstance(database, Connection) else None
+        return install_triggers(self.create_builders(database), begin)
+
+    def _install_after_create_all(self, _metadata: object, connection: object, **_: Any) -> None:
+        if isinstance(connection, Connection):  # A mock engine only prints the statements.
+            self.install(connection)
+
+
+class MappedDatabase:
+    """A `RowDatabase` on the application's engine. For a URL or an async engine, it creates a synchronous one."""
+
+    def __init__(self, models: MappedModels, database: Database | Connection) -> None:
+        self.naming = models.naming
+        self.drafter = models.drafter
+        self._outbox = models.create_outbox()
+        self._own_engine = None
+        self.bind: Engine | Connection
+        if isinstance(database, Connection) or (isinstance(database, Engine) and not is_async_database(database)):
+            self.bind = database
+        else:
+            self.bind = self._own_engine = create_own_engine(database, pool_size=1, timeouts=_TIMEOUTS)
+
+    @contextmanager
+    def connect(self) -> Iterator[Connection]:
+        if isinstance(self.bind, Connection):
+            yield self.bind
+            return
+
+        with self.bind.connect() as connection:
+            yield connection.execution_options(**{BEGIN_OPTION: "DEFERRED"})  # On SQLite, only a write takes the lock.
+
+    @contextmanager
+    def begin(self) -> Iterator[Connection]:
+        is_in_test = isinstance(self.bind, Connection)
+        with self.connect() as connection, connection.begin_nested() if is_in_test else connection.begin():
+            for statement in () if is_in_test else begin_sql(connection.dialect.name):
+                connection.exec_driver_sql(statement)
+            yield connection
+
+    def add_all(self, connection: Connection, events: Sequence[Event[Any]], to: To | None) -> list[str]:
+        return [queued.id for queued in self._outbox.add_all(connection, events, to)]
+
+    def disconnect(self) -> None:
+        if self._own_engine is not None:
+            self._own_engine.dispose()
+
+
+class MappedPublication(Publication):
+    SEPARATOR = "."
+    ORDERS_BY_AGGREGATE = True
+    DATABASE_ERRORS = (DBAPIError,)
+
+    def __init__(self, declaration: Declaration, dialect: Dialect) -> None:
+        super().__init__(declaration)
+        self._dialect = dialect
+        self._mapper: Mapper[Any] = inspect(declaration.model)
+        self._key_column = self._get_primary_key(self._mapper)
+        self._attribute = self._mapper.get_property_by_column(self._key_column).key
+        self._tables_read: set[str] = set()
+        self._entity = with_polymorphic(declaration.model, "*")
+        self._options: list[Any] = [raiseload("*")]  # This also overrides the model's own eager loading.
+
+        self.key = self._describe_column(self._key_column)
+        self.paths += self._join_hierarchy(self._mapper, self._key_column.table)
+        for dependency in declaration.depends_on:
+            if isinstance(dependency, str):
+                self._declare(dependency)
+            elif isinstance(mapper := inspect(dependency, raiseerr=False), Mapper):
+                self.whole_tables += [self._describe_column(next(iter(table.primary_key))) for table in mapper.tables]
+            else:
+                raise declaration.refuse(
+                    f'depends_on has {dependency}. Name each relationship, such as "items.product".'
+                )
+
+    def _declare(self, lookup: str) -> None:
+        mapper = self._mapper
+        table = self._key_column.table
+        path: Path = ()
+        option: Any = Load(self._entity)
+        for name in lookup.split("."):
+            relationship = mapper.relationships.get(name)
+            if relationship is None:
+                known = ", ".join(mapper.relationships.keys()) or "none"
+                raise self.declaration.refuse(f"{mapper.class_.__name__} has no relationship {name!r}. It has {known}.")
+
+            pairs: list[Any] = list(relationship.local_remote_pairs or ())
+            if len(pairs) != (1 if relationship.secondary is None else 2):
+                raise self.declaration.refuse(f"{relationship} joins on several columns. Name its class instead.")
+            if relationship.secondary is not None:  # Both pairs end at the link table.
+                pairs[1] = pairs[1][::-1]
+
+            for left, right in pairs:
+                if left.table is not table:  # The column belongs to a parent class or a subclass.
+                    path += (self._join_primary_keys(table, left.table),)
+                path += (Join(self._describe_column(left), self._describe_column(right)),)
+                table = right.table
+
+            if option is not None and relationship.lazy not in ("dynamic", "write_only"):
+                option = option.selectinload(getattr(self._entity if mapper is self._mapper else mapper.class_, name))
+                self._options.append(option)
+            else:
+                option = None
+
+            mapper = relationship.mapper
+            self.paths += [path, *(path + each for each in self._join_hierarchy(mapper, table))]
+
+    def _join_hierarchy(self, mapper: Mapper[Any], table: Any) -> list[Path]:
+        """Return the joins to the other tables of a class with joined inheritance."""
+        others = {each.local_table for each in (*mapper.iterate_to_root(), *mapper.self_and_descendants)} - {table}
+        return [(self._join_primary_keys(table, other),) for other in others]
+
+    def _join_primary_keys(self, left: Any, right: Any) -> Join:
+        return Join(
+            self._describe_column(self._get_primary_key(left)), self._describe_column(self._get_primary_key(right))
+        )
+
+    def _get_primary_key(self, owner: Any) -> Any:
+        if len(owner.primary_key) != 1:
+            raise self.declaration.refuse("Give it a primary key of one column.")
+        return next(iter(owner.primary_key))
+
+    def _describe_column(self, column: Any) -> KeyColumn:
+        if not isinstance(column, Column) or not isinstance(column.table, Table):
+            raise self.declaration.refuse(f"{column} is not a column of a table. Name the class in depends_on instead.")
+        if column.table.schema and self._dialect.name != "postgresql":
+            raise self.declaration.refuse(f"The table {column.table} must be in the outbox's database.")
+
+        stored = self._get_stored_type(column.type)
+        if not isinstance(stored, types.Integer | types.String | types.Uuid) or isinstance(stored, types.Enum):
+            raise self.declaration.refuse(f"The key {column} has the type {stored!r}. Use an integer, text or a UUID.")
+        return KeyColumn(column.table.name, column.name, isinstance(stored, types.Integer), column.table.schema)
+
+    def _get_stored_type(self, declared: Any) -> Any:
+        stored = declared.dialect_impl(self._dialect)
+        return self._get_stored_type(stored.impl_instance) if isinstance(stored, types.TypeDecorator) else stored
+
+    @cached_property
+    def _stored_key_type(self) -> Any:
+        return self._get_stored_type(self._key_column.type)
+
+    def parse_key(self, text: str) -> Any:
+        value: Any = int(text) if self.key.is_integer else text
+        if isinstance(self._stored_key_type, types.Uuid):
+            value = UUID(text) if self._stored_key_type.as_uuid else str(UUID(text))
+
+        if isinstance(self._key_column.type, types.TypeDecorator):
+            with suppress(NotImplementedError):  # The decorator does not convert results.
+                value = self._key_column.type.process_result_value(value, self._dialect)
+        return value
+
+    def read_keys(self, connection: Connection, after: Any, limit: int) -> list[Any]:
+        key = getattr(self._entity, self._attribute)
+        query = select(key).order_by(key).limit(limit)
+        keys = list(connection.scalars(query if after is None else query.where(key > after)))
+        if keys and self.parse_key(str(keys[0])) != keys[0]:
+            raise ConfigError(
+                f"The type of {self._key_column} changes the text of its values.", fix="Use a plain type."
+            )
+        return keys
+
+    def find_keys(self, connection: Connection, keys: Sequence[Any]) -> list[Any]:
+        key = getattr(self._entity, self._attribute)
+        return list(connection.scalars(select(key).where(key.in_(keys))))
+
+    @contextmanager
+    def load(self, connection: Connection, keys: Sequence[Any]) -> Iterator[dict[Any, Any]]:
+        query = select(self._entity).where(getattr(self._entity, self._attribute).in_(keys)).options(*self._options)
+        with Session(connection, autoflush=False, join_transaction_mode="rollback_only") as session:
+            rows = {getattr(row, self._attribute): row for row in session.scalars(query).unique()}
+            event.listen(session, "do_orm_execute", self._record_tables)
+            yield rows
+
+    def _record_tables(self, state: ORMExecuteState) -> None:
+        if not state.is_column_load:  # A deferred column belongs to a row that is watched.
+            statement: Any = state.statement
+            for element in visitors.iterate(statement):
+                if isinstance(table := getattr(element, "table", element), Table):
+                    self._tables_read.add(table.name)
+
+    def describe(self, row: Any, *, deleted: bool) -> object:
+        self._tables_read.clear()
+        try:
+            returned = self.declaration.to_event(row, deleted)
+        except InvalidRequestError as error:  # The message of `raiseload` names the relationship.
+            for lookup, owner, relation in self.walk_relations():
+                is_named = f"'{inspect(owner).relationships[relation.name]}'" in str(error)
+                if is_named and not self.is_declared(lookup):
+                    self.refuse_undeclared((), [lookup])
+            raise
+
+        if self._tables_read:
+            self.refuse_undeclared(self._tables_read)
+        return returned
+
+    def describe_deleted(self, key: Any) -> object:
+        row = self._mapper.class_manager.new_instance()
+        inspect(row).dict[self._attribute] = key
+        make_transient_to_detached(row)  # Reading any other attribute now raises an error.
+        return self.declaration.to_event(row, True)
+
+    def list_relations(self, model: Any) -> Iterator[Relation]:
+        for each in inspect(model).relationships:
+            tables = {table.name for table in (*each.mapper.tables, each.secondary) if isinstance(table, Table)}
+            yield Relation(each.key, each.mapper.class_, tables)

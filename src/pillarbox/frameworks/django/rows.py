@@ -1,0 +1,327 @@
+"""Publications of Django models, and their backfill. ``core/rows`` does the work."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+
+import django
+import django.conf
+from django.apps import apps
+from django.db import Error, connections, models, reset_queries, router, transaction
+from django.db.models import Model, QuerySet
+from django.db.models.expressions import RawSQL
+from sqlalchemy import Connection, Engine
+
+from pillarbox.core.outbox.backfill import BATCH_SIZE, BackfillProgress, run_backfill
+from pillarbox.core.rows.builder import Builder
+from pillarbox.core.rows.installation import install_triggers
+from pillarbox.core.rows.publication import Declaration, Join, Path, Publication, Relation, begin_sql
+from pillarbox.db.connections.execution_options import CREDENTIALS_OPTION
+from pillarbox.db.markers import FORCED_ROW, Lane
+from pillarbox.db.naming import PLAIN
+from pillarbox.db.triggers import KeyColumn
+from pillarbox.errors import ConfigError
+from pillarbox.events.destination import To
+from pillarbox.events.event import Event
+from pillarbox.frameworks.django import conf, outbox
+from pillarbox.frameworks.django.changes import list_declarations
+from pillarbox.frameworks.django.primary_reads import reading_from_primary
+from pillarbox.frameworks.django.transactions import borrow_connection
+
+if TYPE_CHECKING:
+    from pillarbox.support.config import Config
+
+_TABLE_IN_QUERY: Final = re.compile(r'\b(?:FROM|JOIN)\s+(?:[`"]([^`"]+)[`"]|(\w+))', re.IGNORECASE)
+_CONTENT_TYPES: Final = "django_content_type"  # Django caches these rows, and only migrations change them.
+
+
+def backfill(
+    rows: type[Model] | QuerySet[Any],
+    *,
+    after: Any = None,
+    batch_size: int = BATCH_SIZE,
+    progress: Callable[[BackfillProgress], object] | None = None,
+) -> BackfillProgress:
+    """Publish existing rows of a published model again, even if they are unchanged. The application can keep running.
+
+    This call only marks the rows, and locks none. The relay builds their events, after those of live changes.
+    Memory use depends only on the batch size. Inside ``atomic()``, the markers commit with that block.
+
+    Args:
+        rows: The model, for all of its rows, or a QuerySet that is not sliced.
+        after: Start after this primary key. Defaults to the first row.
+        batch_size: The number of rows in one transaction. Defaults to 500.
+        progress: Called after each batch. By default, a line is printed to standard error every two seconds.
+
+    Returns:
+        The number of rows, and the last primary key.
+
+    Raises:
+        ConfigError: The model is not published, the QuerySet is sliced, or ``batch_size`` is invalid (PB-001).
+
+    Example:
+        In ``manage.py shell``:
+
+            backfill(Product)
+            backfill(Product.objects.filter(shop=7), after=41_500)
+    """
+    queryset = rows if isinstance(rows, QuerySet) else QuerySet(rows)
+    alias = queryset.select_for_update().db  # A replica could lack the newest rows.
+    builders = [
+        each for each in create_builders(alias) if issubclass(queryset.model, each.publication.declaration.model)
+    ]
+    if not builders or queryset.query.is_sliced:
+        raise ConfigError(
+            f"backfill() cannot publish these rows of {queryset.model.__name__}.",
+            fix="Pass a published model, or a QuerySet of it that is not sliced. A migration needs no backfill.",
+        )
+
+    source = _MarkedRows(queryset.using(alias), builders)
+    return run_backfill(source, after=after, batch_size=batch_size, progress=progress)
+
+
+class _MarkedRows:
+    def __init__(self, queryset: QuerySet[Any], builders: Sequence[Builder]) -> None:
+        self._queryset = queryset
+        self._builders = builders
+
+    def read_keys(self, after: Any, limit: int) -> list[Any]:
+        return _read_keys(self._queryset, after, limit)
+
+    def publish(self, keys: Sequence[Any], *, skip_locked: bool) -> Sequence[Any]:
+        with self._builders[0].database.begin() as connection:
+            for builder in self._builders:
+                builder.mark(connection, Lane.BACKFILL, FORCED_ROW, [str(key) for key in keys])
+        return keys
+
+
+def _read_keys(rows: QuerySet[Any], after: Any, limit: int) -> list[Any]:
+    if after is not None:
+        rows = rows.filter(pk__gt=after)
+    return list(rows.order_by("pk").values_list("pk", flat=True)[:limit])
+
+
+def create_builders(alias: str) -> list[Builder]:
+    """Return a builder for each published model that has its table in this database."""
+    declarations = list_declarations()
+    if not declarations:
+        return []
+
+    aliases = conf.current().databases
+    for declaration in declarations:
+        if not any(router.allow_migrate_model(each, declaration.model) for each in aliases):
+            raise declaration.refuse('Add its database to PILLARBOX["DATABASES"].')
+
+    database = _DjangoDatabase(alias)
+    return [
+        Builder(database, _ModelPublication(declaration, alias))
+        for declaration in declarations
+        if alias in aliases and router.allow_migrate_model(alias, declaration.model)
+    ]
+
+
+def create_builders_for(config: Config) -> list[Builder]:
+    """Return the builders of the outbox with these settings. There are none for a database that was given as a URL."""
+    options = config.database.get_execution_options() if isinstance(config.database, Engine) else {}
+    return create_builders(options[CREDENTIALS_OPTION]) if CREDENTIALS_OPTION in options else []
+
+
+def install(alias: str) -> None:
+    builders = create_builders(alias)
+    install_triggers(builders, _DjangoDatabase(alias).begin)  # This keeps the connection, which a test may need.
+
+
+class _DjangoDatabase:
+    """A `RowDatabase` on the calling thread's Django connection."""
+
+    def __init__(self, alias: str) -> None:
+        self._alias = alias
+        self.naming = PLAIN
+        self.drafter = conf.current().drafter
+
+    def connect(self) -> AbstractContextManager[Connection]:
+        return borrow_connection(self._alias)
+
+    @contextmanager
+    def begin(self) -> Iterator[Connection]:
+        db = connections[self._alias]
+        is_outermost = not db.in_atomic_block
+        if is_outermost and django.conf.settings.DEBUG:  # Django would keep the text of thousands of large statements.
+            reset_queries()
+
+        with transaction.atomic(self._alias), reading_from_primary():
+            with db.cursor() as cursor:
+                for statement in begin_sql(db.vendor) if is_outermost else ():
+                    cursor.execute(statement)
+
+            with borrow_connection(self._alias) as connection:
+                yield connection
+
+    def add_all(self, connection: Connection, events: Sequence[Event[Any]], to: To | None) -> list[str]:
+        return [queued.id for queued in outbox.add_all(events, to, using=self._alias)]
+
+    def disconnect(self) -> None:
+        if not connections[self._alias].in_atomic_block:
+            connections[self._alias].close()
+
+
+class _ModelPublication(Publication):
+    SEPARATOR = "__"
+    ORDERS_BY_AGGREGATE = False
+    DATABASE_ERRORS = (Error,)
+
+    def __init__(self, declaration: Declaration, alias: str) -> None:
+        super().__init__(declaration)
+        self._model = declaration.model
+        self._alias = alias
+        self._queries: list[str] = []
+        self._is_row_deleted = False
+
+        meta = self._model._meta
+        self._key_names = [field.attname for field in meta.concrete_fields if field.primary_key]
+        self.key = self._describe_column(meta.pk)
+        self.paths += self._join_parents(self._model)
+        for dependency in declaration.depends_on:
+            if isinstance(dependency, str):
+                self._declare(dependency)
+            elif isinstance(dependency, type) and issubclass(dependency, Model):
+                tables = (dependency, *dependency._meta.get_parent_list())
+                self.whole_tables += [self._describe_column(each._meta.pk) for each in tables]
+            else:
+                raise declaration.refuse(
+                    f'depends_on has {dependency!r}. Name each relation, such as "items__product".'
+                )
+
+    def _declare(self, lookup: str) -> None:
+        model = self._model
+        path: Path = ()
+        for name in lookup.split("__"):
+            fields = _find_relations(model)
+            if name not in fields:
+                known = ", ".join(fields) or "none"
+                raise self.declaration.refuse(
+                    f"{model.__name__} has no relation {name!r} to one model. It has {known}."
+                )
+
+            path += self._join(_list_steps(model, fields[name]))
+            model = fields[name].related_model
+            self.paths += [path, *(path + each for each in self._join_parents(model))]
+
+    def _join_parents(self, model: Any) -> list[Path]:
+        meta = model._meta.concrete_model._meta
+        return [self._join(meta.get_path_to_parent(parent)) for parent in meta.get_parent_list()]
+
+    def _join(self, steps: Iterable[Any]) -> Path:
+        joins = []
+        for step in steps:
+            if django.VERSION >= (5, 0):
+                (left, right), *_ = step.join_field.get_joining_fields()
+            else:
+                (left_name, right_name), *_ = step.join_field.get_joining_columns()
+                left = next(field for field in step.from_opts.concrete_fields if field.column == left_name)
+                right = next(field for field in step.to_opts.concrete_fields if field.column == right_name)
+            joins.append(Join(self._describe_column(left), self._describe_column(right)))
+        return tuple(joins)
+
+    def _describe_column(self, field: Any) -> KeyColumn:
+        target = field
+        while target.is_relation:
+            target = target.target_field
+        if not isinstance(target, models.IntegerField | models.CharField | models.TextField | models.UUIDField):
+            raise self.declaration.refuse(
+                f"The key {field} is a {type(target).__name__}. Use an integer, text or a UUID."
+            )
+
+        schema, _, table = field.model._meta.db_table.rpartition('"."')  # Some projects write '"schema"."table"'.
+        return KeyColumn(
+            table.strip('"'), field.column, isinstance(target, models.IntegerField), schema.strip('"') or None
+        )
+
+    def parse_key(self, text: str) -> Any:
+        return self._model._meta.pk.to_python(text)
+
+    def read_keys(self, connection: Connection, after: Any, limit: int) -> list[Any]:
+        return _read_keys(self._all_rows(), after, limit)
+
+    def find_keys(self, connection: Connection, keys: Sequence[Any]) -> list[Any]:
+        return list(self._select(keys).values_list("pk", flat=True))
+
+    def _select(self, keys: Sequence[Any]) -> QuerySet[Any]:
+        if keys and all(type(key) is int for key in keys):  # Preparing each parameter takes as long as reading its row.
+            return self._all_rows().filter(pk__in=RawSQL(", ".join(map(str, keys)), ()))
+        return self._all_rows().filter(pk__in=keys)
+
+    def _all_rows(self) -> QuerySet[Any]:
+        """Return the rows, including those that the model's managers hide."""
+        return QuerySet(self._model, using=self._alias).order_by()
+
+    @contextmanager
+    def load(self, connection: Connection, keys: Sequence[Any]) -> Iterator[dict[Any, Any]]:
+        rows = {row.pk: row for row in self._select(keys).prefetch_related(*self.lookups)}
+        with connections[self._alias].execute_wrapper(self._record_query):
+            yield rows
+
+    def _record_query(self, execute: Any, sql: str, *arguments: Any) -> Any:
+        if self._is_row_deleted:
+            _refuse_read()
+        self._queries.append(sql)
+        return execute(sql, *arguments)
+
+    def describe(self, row: Any, *, deleted: bool) -> object:
+        self._queries.clear()
+        returned = self.declaration.to_event(row, deleted)
+        if self._queries:
+            named = {quoted or plain for sql in self._queries for quoted, plain in _TABLE_IN_QUERY.findall(sql)}
+            tables = {model._meta.db_table for model in apps.get_models(include_auto_created=True)} - {_CONTENT_TYPES}
+            followed = [lookup for lookup in _list_followed(row, [row]) if not self.is_declared(lookup)]
+            self.refuse_undeclared(named & tables, followed)
+        return returned
+
+    def describe_deleted(self, key: Any) -> object:
+        self._is_row_deleted = True
+        try:
+            row = self._model.from_db(self._alias, self._key_names, [key] * len(self._key_names))
+            row.refresh_from_db = _refuse_read  # Django calls it to load a deferred field.
+            return self.declaration.to_event(row, True)
+        finally:
+            self._is_row_deleted = False
+
+    def list_relations(self, model: Any) -> Iterator[Relation]:
+        for name, field in _find_relations(model).items():
+            yield Relation(name, field.related_model, {step.to_opts.db_table for step in field.path_infos})
+
+
+def _refuse_read(*_: object, **__: object) -> NoReturn:
+    raise LookupError("The row is deleted, so only its primary key can be read.")
+
+
+def _find_relations(model: Any) -> dict[str, Any]:
+    """Return a model's relations by their attribute names. A generic foreign key has no related model."""
+    relations = {}
+    for field in model._meta.get_fields():
+        if field.related_model is not None:
+            relations[field.get_accessor_name() if hasattr(field, "get_accessor_name") else field.name] = field
+    return relations
+
+
+def _list_steps(model: Any, field: Any) -> list[Any]:
+    """Return the joins of a relation. An inherited relation starts at the parent's table."""
+    owner = field.path_infos[0].from_opts.concrete_model
+    return [*model._meta.concrete_model._meta.get_path_to_parent(owner), *field.path_infos]
+
+
+def _list_followed(row: Any, visited: list[Any]) -> Iterator[str]:
+    """Yield the foreign keys and one-to-one relations that are loaded. They may lead to a table that is declared."""
+    for name, field in _find_relations(type(row)).items():
+        is_single = field.many_to_one or field.one_to_one
+        if not is_single or not field.is_cached(row) or field.related_model._meta.db_table == _CONTENT_TYPES:
+            continue
+
+        related = field.get_cached_value(row)
+        is_parent = getattr(field.remote_field, "parent_link", False)
+        if related is not None and not is_parent and not any(related is each for each in visited):
+            yield name
+            yield from (f"{name}__{rest}" for rest in _list_followed(related, [*visited, related]))

@@ -1,0 +1,63 @@
+"""The check of published rows and their triggers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from sqlalchemy import Connection
+
+from pillarbox.db.naming import naming_of
+from pillarbox.db.raw_sql import execute
+from pillarbox.db.triggers import name_prefix
+from pillarbox.errors import StatementRejectedError
+from pillarbox.ops.doctor.checks import check, failed, list_findings, passed, unknown, warned
+from pillarbox.ops.doctor.context import CheckContext, NotApplicableError
+from pillarbox.ops.doctor.report import Evidence
+from pillarbox.ops.doctor.sql import server
+from pillarbox.support.text.i18n import gettext
+
+
+@check(
+    title=gettext("Published rows get their events"),
+    why=gettext("Without its triggers and a relay that has your code, a copy of your rows becomes outdated."),
+)
+def published_rows(context: CheckContext) -> Iterator[Evidence]:
+    """Report what `pillarbox status` finds about published models. On MySQL, also check the triggers' definers."""
+    status = context.read_status("publications")
+    if not status.facts.publications:
+        raise NotApplicableError("no model is published")
+
+    findings = list_findings(status, "triggers-missing", "rows-waiting", "rows-failing")
+    for finding in findings:
+        report = failed if finding.severity == "critical" else warned
+        yield report(finding.title, "pillarbox status")
+    if not findings:
+        yield passed(f"a process builds {', '.join(each.name for each in status.facts.publications)}")
+
+    if context.outbox.dialect == "mysql":
+        yield from context.outbox.query(_check_definers, privilege="SELECT ON mysql.*")
+
+
+def _check_definers(connection: Connection) -> list[Evidence]:
+    """A trigger runs as its definer. If that user is dropped, each write to the table fails."""
+    sql = """
+        SELECT DISTINCT definer, trigger_schema, definer = CURRENT_USER() FROM information_schema.triggers
+        WHERE trigger_schema = DATABASE() AND LOCATE(?, trigger_name) = 1
+    """
+    evidence = []
+    for definer, database, is_current in execute(connection, sql, name_prefix(naming_of(connection))).all():
+        account = server.account_name(connection, definer)
+        grant = f"GRANT SELECT, INSERT, TRIGGER ON {database}.* TO {account};"
+        try:
+            privileges = server.read_privileges(connection, None if is_current else definer, ["pillarbox_marker"])
+        except StatementRejectedError:
+            text = f"the triggers' definer {account} does not exist, so writes to their tables fail"
+            evidence.append(failed(text, f"CREATE USER {account} ACCOUNT LOCK; {grant}"))
+            continue
+
+        if {"INSERT", "TRIGGER"} <= privileges.by_table["pillarbox_marker"]:
+            evidence.append(passed(f"the triggers' definer {account} can run them"))
+        else:
+            evidence.append(warned(f"the triggers' definer {account} may lack a privilege that they need", grant))
+
+    return evidence or [unknown("this user sees no triggers", "Run the doctor as the user who migrates the database.")]

@@ -1,0 +1,249 @@
+"""The builder turns each committed change of a SQLAlchemy model into an event."""
+
+import asyncio
+from collections.abc import Callable
+from uuid import UUID, uuid4
+
+import pytest
+from sqlalchemy import CHAR, Date, Enum, String, TypeDecorator, Uuid, func, insert, select, text
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, object_session
+
+from pillarbox import Event, Pillarbox, PillarboxError
+from pillarbox.db.markers import Lane
+from pillarbox.testing import OutboxRecorder
+from services.waiting import wait_until
+from tests.support.databases.migrations import on_databases
+from tests.support.outbox.catalog import ROUTES, Book, Catalog, Product, Review, create_builder, create_tables, to_event
+from tests.support.outbox.shop import open_async_engine, open_engine
+
+SERVERS = ("postgres", "mysql", "mysql57", "mariadb")
+
+
+def insert_products(catalog: Catalog, keys: range, **values: object) -> None:
+    with catalog.engine.begin() as connection:
+        connection.execute(insert(Product), [{"id": key, "name": "many", **values} for key in keys])
+
+
+@pytest.mark.matrix("each_case_and_database")
+def test_each_change_of_a_row_or_its_relations_reaches_the_copy(catalog: Catalog) -> None:
+    for statement in (
+        "UPDATE products SET name = 'LAMP' WHERE id = 1",
+        "UPDATE brands SET name = 'ACME'",
+        "UPDATE tags SET name = 'old'",
+        "UPDATE links SET product_id = 2",
+        "UPDATE reviews SET product_id = 2",
+        "UPDATE products SET id = 3 WHERE id = 1",
+        "DELETE FROM links",
+        "DELETE FROM products WHERE id = 3",
+    ):
+        before = catalog.copy()
+        catalog.execute(statement)
+        catalog.assert_exact()
+        assert catalog.copy() != before, statement
+
+
+def test_a_subclass_and_its_own_table_are_published(catalog: Catalog) -> None:
+    with Session(catalog.engine) as session, session.begin():
+        session.add(Book(id=7, pages=10))
+    catalog.assert_exact()
+    catalog.execute("UPDATE books SET pages = 11")
+    catalog.assert_exact()
+    assert catalog.copy()["7"]["pages"] == 11
+
+
+def test_an_unchanged_row_adds_no_event(catalog: Catalog) -> None:
+    catalog.execute("UPDATE products SET name = name", "UPDATE brands SET name = name")
+    catalog.assert_exact()
+    assert len(catalog.events()) == 2
+
+
+@pytest.mark.parametrize(("event_type", "events"), [("changed", 4), ("deleted", 4), ("viewed", 3)])
+def test_a_state_that_other_code_has_published_between_two_builds_is_replaced(
+    catalog: Catalog, event_type: str, events: int
+) -> None:
+    """The previous release adds an event with each write."""
+    with catalog.engine.begin() as connection:
+        connection.execute(text("UPDATE products SET name = 'brief' WHERE id = 1"))
+        catalog.box.add(connection, Event({"name": "brief"}, type=event_type, aggregate=("product", 1)), to="rows")
+    catalog.execute("UPDATE products SET name = 'lamp' WHERE id = 1")
+    catalog.builder.build_all()
+    assert len(catalog.events()) == events
+
+
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+@on_databases(*SERVERS)
+def test_an_open_transaction_neither_blocks_the_builder_nor_is_missed(catalog: Catalog) -> None:
+    insert_products(catalog, range(10, 610), brand_id=1)
+    catalog.assert_exact()
+    with catalog.engine.begin() as slow:
+        slow.execute(text("UPDATE products SET name = 'slow' WHERE id = 1"))
+        slow.execute(text("INSERT INTO links VALUES (2, 1)"))
+        catalog.execute("UPDATE products SET name = 'quick' WHERE id IN (10, 11, 12)")
+        catalog.builder.build_all()
+        assert (catalog.copy()["1"]["name"], catalog.copy()["10"]["name"]) == ("lamp", "quick")
+    catalog.assert_exact()
+
+
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+def test_a_live_change_goes_before_the_many_rows_of_a_related_change(catalog: Catalog) -> None:
+    insert_products(catalog, range(10, 610), brand_id=1)
+    catalog.assert_exact()
+    before = len(catalog.events())
+
+    catalog.execute("UPDATE brands SET name = 'ACME'")
+    catalog.builder.build(Lane.LIVE)
+    catalog.execute("UPDATE products SET name = 'live' WHERE id = 609")
+    catalog.assert_exact()
+    assert catalog.events()[before][0] == "609"
+    assert len(catalog.events()) == before + 602
+
+
+def test_a_failing_row_delays_no_other_and_is_retried(create_catalog: Callable[..., Catalog]) -> None:
+    is_fixed = False
+
+    def fail(product: Product, deleted: bool) -> Event:
+        if product.id == 3 and not is_fixed:
+            raise ValueError("a bug")
+        if product.id == 5 and not is_fixed:
+            return Event({}, type="unrouted")
+        if product.id == 7 and not is_fixed and not deleted:
+            object_session(product).execute(text("SELECT nothing_at_all"))
+        return to_event(product, deleted)
+
+    catalog = create_catalog(fail)
+    insert_products(catalog, range(1, 10))
+    catalog.builder.build_all()
+    assert sorted(catalog.copy()) == ["1", "2", "4", "6", "8", "9"]
+    errors = dict(catalog.execute("SELECT row_key, error FROM pillarbox_marker"))
+    assert ("a bug" in errors["3"], "PB-014" in errors["5"], "nothing_at_all" in errors["7"]) == (True, True, True)
+
+    is_fixed = True
+    catalog.assert_exact()
+    assert not catalog.builder.find_lanes()
+
+
+@on_databases("sqlite")
+def test_batches_keep_to_the_limits_of_a_transaction(create_catalog: Callable[..., Catalog]) -> None:
+    catalog = create_catalog(box_options={"max_events": 7})
+    insert_products(catalog, range(1, 50))
+    catalog.assert_exact()
+    assert catalog.builder.counts == {"changed": 49, "compared": 49}
+
+
+@on_databases("sqlite")
+def test_an_undeclared_read_is_refused_with_the_exact_declaration(create_catalog: Callable[..., Catalog]) -> None:
+    def count_reviews(product: Product, deleted: bool) -> Event:
+        return Event(object_session(product).scalar(select(func.count(Review.id))), type="changed")
+
+    cases = [(to_event, "['tags', 'reviews', 'brand']", ["tags", "reviews"]), (count_reviews, "['reviews']", [])]
+    for key, (function, expected, declared) in enumerate(cases):
+        catalog = create_catalog(function, depends_on=declared)
+        insert_products(catalog, range(key, key + 1))
+        catalog.builder.build_all()
+        _, error = catalog.builder.last_failure
+        assert error.code == "PB-211"
+        assert f"depends_on={expected}" in error.fix
+        assert not catalog.events()
+
+
+class Guid(TypeDecorator):
+    impl = CHAR(32)
+    cache_ok = True
+
+    def process_bind_param(self, value, dialect):
+        return value.hex
+
+    def process_result_value(self, value, dialect):
+        return UUID(value)
+
+
+def declare(url: str, key_type: object):
+    class Base(DeclarativeBase):
+        pass
+
+    class Item(Base):
+        __tablename__ = "items"
+        id = mapped_column(key_type, primary_key=True)
+        public_id: Mapped[str] = mapped_column(String(10))
+
+    engine = open_engine(url)
+    box = Pillarbox(engine, broker="database", routes=ROUTES)
+    box.tables(Base.metadata)
+    box.publish(Item, lambda item, deleted: Event(item.public_id, type="deleted" if deleted else "changed"))
+    return engine, box, Item
+
+
+@pytest.mark.parametrize(
+    ("key_type", "key"), [(Uuid, uuid4()), (Guid, uuid4()), (String(20), "it's 5%?\\ é")], ids=["uuid", "own", "text"]
+)
+def test_each_key_type_works_and_a_deletion_keeps_other_columns(
+    database_url: str, key_type: object, key: object
+) -> None:
+    engine, box, item_class = declare(database_url, key_type)
+    item_class.metadata.create_all(engine)  # This also installs the triggers.
+    builder = create_builder(box, engine)
+    recorder = OutboxRecorder()
+    with Session(engine) as session, session.begin():
+        session.add(item_class(id=key, public_id="A-1"))
+    builder.build_all()
+    assert builder.counts == {"changed": 1, "compared": 1}
+
+    with recorder.listening(), engine.begin() as connection:
+        connection.execute(text("DELETE FROM items"))
+    event = recorder.one("deleted")
+    assert (event.payload, event.key) == ("A-1", f"items:{key}")
+    item_class.metadata.drop_all(engine)
+    engine.dispose()
+
+
+@on_databases("sqlite")
+@pytest.mark.parametrize("key_type", [Date, Enum("a", "b")], ids=["date", "enum"])
+def test_other_key_types_are_refused(database_url: str, key_type: object) -> None:
+    engine, box, _ = declare(database_url, key_type)
+    with pytest.raises(PillarboxError, match="Use an integer, text or a UUID"):
+        box.install()
+    engine.dispose()
+
+
+def test_the_fixture_builds_inside_a_tests_outer_transaction(
+    catalog: Catalog, pillarbox_outbox: OutboxRecorder
+) -> None:
+    with catalog.engine.connect() as connection, connection.begin() as outer:
+        with Session(connection, join_transaction_mode="create_savepoint") as session:
+            session.get_one(Product, 2).name = "table"
+            session.commit()
+        assert pillarbox_outbox.one("changed").payload["name"] == "table"
+        outer.rollback()
+
+
+@pytest.mark.parametrize("builds", ["fixture", "relay"])
+@on_databases("sqlite", "postgres", "mysql")
+def test_an_async_application_publishes(database_url: str, builds: str) -> None:
+    drivers = {"sqlite": "sqlite+aiosqlite", "postgresql": "postgresql+asyncpg", "mysql": "mysql+aiomysql"}
+    scheme, _, address = database_url.partition("://")
+    engine = open_async_engine(f"{drivers[scheme.partition('+')[0]]}://{address}")
+    box = Pillarbox(engine, broker="database", routes=ROUTES, run_relay=True)
+    box.publish(Product, to_event, depends_on=["brand", "tags", "reviews"])
+    plain = open_engine(database_url)
+    create_tables(plain)
+    box.install()
+
+    async def write() -> None:
+        async with AsyncSession(engine) as session, session.begin():
+            session.add(Product(id=1, reviews=[Review(id=1, stars=4)]))
+
+    def count_sent() -> int:
+        with plain.connect() as connection:
+            return connection.scalar(text("SELECT COUNT(*) FROM pillarbox_receipt"))
+
+    if builds == "fixture":
+        recorder = OutboxRecorder()
+        with recorder.listening():
+            asyncio.run(write())
+        assert recorder.one("changed").payload["stars"] == [4]
+    else:
+        with box.running():
+            asyncio.run(write())
+            wait_until(lambda: count_sent() == 1)
+    plain.dispose()

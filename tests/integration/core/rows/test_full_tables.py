@@ -1,0 +1,35 @@
+"""A batch reads a bounded number of rows, however many markers and ledger entries there are."""
+
+import pytest
+from sqlalchemy import create_engine, insert, text
+
+from pillarbox.db.markers import Lane
+from pillarbox.ops.queries.publications import read_publications
+from tests.support.outbox.catalog import Catalog, Product
+from tests.support.rows_read.meter import count_rows
+
+ROWS = 12_000
+MAX_ROWS = 4_000
+
+
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+def test_each_statement_reads_a_bounded_number_of_rows(catalog: Catalog) -> None:
+    with catalog.engine.begin() as connection:
+        connection.execute(insert(Product), [{"id": key, "name": "many"} for key in range(10, ROWS)])
+        catalog.builder.request_check(connection)
+        connection.execute(
+            text("INSERT INTO pillarbox_ledger SELECT 'products', id, '', '', NULL FROM products WHERE id > 9")
+        )
+
+    catalog.engine.dispose()  # Only new connections are measured.
+    admin = create_engine(catalog.url, isolation_level="AUTOCOMMIT")
+    with count_rows(admin, {}) as meter:
+        for lane in (Lane.LIVE, Lane.REQUEST, Lane.CHECK, Lane.CHECK):
+            assert lane in catalog.builder.find_lanes()
+            catalog.builder.build(lane)
+        with catalog.engine.connect() as connection:
+            read_publications(connection)
+    admin.dispose()
+
+    assert any(sender.startswith("core.rows") for sender in meter.largest)
+    assert not {sender: reading for sender, reading in meter.largest.items() if reading.rows > MAX_ROWS}

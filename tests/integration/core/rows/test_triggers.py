@@ -1,0 +1,173 @@
+"""The triggers see what the database changes by itself, and never break the application's writes."""
+
+from collections.abc import Callable
+from uuid import uuid4
+
+import pytest
+from sqlalchemy import MetaData, create_engine, text
+
+from pillarbox import PillarboxError, tables
+from pillarbox.core.rows.installation import require_triggers
+from pillarbox.db.naming import PLAIN
+from pillarbox.db.triggers import drop_triggers, list_triggers
+from pillarbox.ops.doctor.report import Verdict
+from pillarbox.ops.doctor.runner import examine
+from pillarbox.support.config import Config
+from services.waiting import wait_until
+from tests.support.databases.migrations import on_databases
+from tests.support.outbox.catalog import Catalog, create_builder
+
+SERVERS = ("postgres", "mysql", "mysql57", "mariadb")
+
+
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+@on_databases(*SERVERS)
+def test_cascades_inside_the_database_are_published(catalog: Catalog) -> None:
+    for table in ("tags", "brands"):
+        catalog.execute(f"DELETE FROM {table}")
+        catalog.assert_exact()
+    assert not catalog.copy()
+
+
+@on_databases("postgres")
+def test_truncate_and_writes_that_skip_ordinary_triggers_are_published(catalog: Catalog) -> None:
+    catalog.execute("SET LOCAL session_replication_role = replica", "UPDATE products SET name = 'imported'")
+    catalog.assert_exact()
+    catalog.execute("TRUNCATE products CASCADE")
+    catalog.assert_exact()
+
+
+@pytest.mark.matrix("each_case_and_database")
+def test_renamed_columns_and_tables_fail_no_write(catalog: Catalog) -> None:
+    if catalog.engine.name == "mysql":
+        catalog.execute("ALTER TABLE reviews CHANGE product_id item_id INTEGER NOT NULL")
+    else:
+        catalog.execute("ALTER TABLE reviews RENAME COLUMN product_id TO item_id")
+    catalog.execute("INSERT INTO reviews VALUES (2, 2, 1)", "UPDATE reviews SET stars = 2", "DELETE FROM reviews")
+
+    catalog.execute("DROP TABLE links", "ALTER TABLE tags RENAME TO labels")
+    catalog.execute("UPDATE labels SET name = 'x'", "UPDATE products SET name = 'x'", "DELETE FROM labels")
+    assert "lacks triggers" in catalog.box.install()[-1]
+
+
+@on_databases("postgres", "mysql", "mariadb")
+def test_writes_succeed_without_pillarboxs_tables(catalog: Catalog) -> None:
+    catalog.execute("DROP TABLE pillarbox_marker")
+    catalog.execute("UPDATE products SET name = 'x'", "DELETE FROM brands")
+
+
+def test_dropping_the_tables_drops_the_triggers_first(catalog: Catalog) -> None:
+    metadata = MetaData()
+    tables(metadata)
+    metadata.drop_all(catalog.engine)
+    catalog.execute("UPDATE products SET name = 'x'")
+
+    catalog_table = (
+        "sqlite_master WHERE type = 'trigger'" if catalog.engine.name == "sqlite" else "information_schema.triggers"
+    )
+    schema = " WHERE trigger_schema = DATABASE()" if catalog.engine.name == "mysql" else ""
+    assert catalog.execute(f"SELECT COUNT(*) FROM {catalog_table}{schema}") == [(0,)]
+
+
+def test_missing_triggers_are_refused_and_their_repair_publishes_what_was_missed(catalog: Catalog) -> None:
+    with catalog.engine.begin() as connection:
+        drop_triggers(connection, PLAIN)
+    catalog.execute("UPDATE products SET name = 'missed'", "DELETE FROM products WHERE id = 2")
+    with pytest.raises(PillarboxError, match=r"PB-210.*brands"):
+        require_triggers(catalog.builder)
+
+    with catalog.engine.begin() as connection:
+        catalog.box.install_triggers(connection)
+    require_triggers(catalog.builder)
+    catalog.assert_exact()
+
+
+def test_a_changed_declaration_replaces_only_its_own_triggers(
+    catalog: Catalog, create_catalog: Callable[..., Catalog]
+) -> None:
+    prefixed = create_catalog(box_options={"table_prefix": "shop_"})
+    other = create_catalog(name="other")
+    create_catalog(depends_on=[])
+    with catalog.engine.connect() as connection:
+        assert "reviews" not in {table for _, table in list_triggers(connection, PLAIN, "products")}
+
+    require_triggers(other.builder)
+    prefixed.execute("UPDATE reviews SET stars = 1")
+    prefixed.assert_exact()
+
+
+@on_databases("sqlite")
+def test_scheduled_checks_alone_must_be_chosen(
+    create_catalog: Callable[..., Catalog], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pillarbox.core.rows.background._RENEW_SECONDS", 0.05)
+    with pytest.raises(PillarboxError, match="Set check_every"):
+        create_catalog(triggers=False, check_every=None)
+
+    catalog = create_catalog(triggers=False, check_every=0.1)
+    with catalog.box.running():
+        for statement in ("INSERT INTO products (id, name) VALUES (1, 'lamp')", "DELETE FROM products"):
+            catalog.execute(statement)
+            wait_until(lambda: catalog.copy() == catalog.rows())
+    assert [kind for _, kind, _ in catalog.events()] == ["changed", "deleted"]
+
+
+@on_databases("postgres", "mysql", "mariadb")
+def test_a_writer_needs_no_privilege_and_a_reader_of_the_tables_finds_the_triggers(catalog: Catalog) -> None:
+    user = f"writer_{uuid4().hex[:8]}"
+    is_postgres = catalog.engine.name == "postgresql"
+    catalog.execute(f"CREATE USER {user} {'PASSWORD' if is_postgres else 'IDENTIFIED BY'} 'x'")
+    writer = create_engine(catalog.engine.url.set(username=user, password="x"))
+    try:
+        catalog.execute(f"GRANT SELECT, UPDATE ON products TO {user}")
+        with writer.begin() as connection:
+            connection.execute(text("UPDATE products SET name = 'theirs'"))
+        catalog.assert_exact()
+        require_triggers(create_builder(catalog.box, writer))
+    finally:
+        writer.dispose()
+        catalog.execute(*[f"DROP OWNED BY {user}"] * is_postgres, f"DROP USER {user}")
+
+
+@on_databases("mysql", "mariadb")
+def test_a_missing_privilege_gets_its_remedy_and_the_doctor_finds_a_dropped_definer(catalog: Catalog) -> None:
+    user = f"migrator_{uuid4().hex[:8]}"
+    database = catalog.engine.url.database
+    with catalog.engine.begin() as connection:
+        drop_triggers(connection, PLAIN)
+    catalog.execute(f"CREATE USER {user} IDENTIFIED BY 'x'", f"GRANT SELECT, INSERT, UPDATE ON {database}.* TO {user}")
+    migrator = create_engine(catalog.engine.url.set(username=user, password="x"))
+
+    def install() -> None:
+        migrator.dispose()
+        with migrator.begin() as connection:
+            catalog.box.install_triggers(connection)
+
+    def read_failures() -> list:
+        report = examine(Config(database=catalog.url))
+        (result,) = (result for result in report.results if result.name == "published-rows")
+        return [evidence for evidence in result.evidence if evidence.verdict is Verdict.FAIL]
+
+    try:
+        with pytest.raises(PillarboxError, match="PB-210") as refusal:
+            install()
+        if "log_bin_trust_function_creators = 1" in refusal.value.fix:  # The server is shared, so its setting stays.
+            catalog.execute(f"GRANT SUPER ON *.* TO {user}")
+            with pytest.raises(PillarboxError, match="PB-210") as refusal:
+                install()
+
+        catalog.execute(refusal.value.fix.split("`")[1])
+        if catalog.execute("SELECT @@log_bin") == [(1,)]:
+            catalog.execute(f"GRANT SUPER ON *.* TO {user}")
+        install()
+        assert not read_failures()
+
+        migrator.dispose()
+        catalog.execute(f"DROP USER {user}")
+        (failure,) = read_failures()
+        catalog.execute(*filter(str.strip, failure.fix.split(";")))
+        catalog.execute("UPDATE products SET name = 'again'")
+        catalog.assert_exact()
+    finally:
+        migrator.dispose()
+        catalog.execute(f"DROP USER IF EXISTS {user}")

@@ -1,0 +1,89 @@
+"""Writers mix ORM calls, raw SQL, related changes and rollbacks while relays are killed. The copy ends exact."""
+
+import random
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from sqlalchemy import delete, text, update
+from sqlalchemy.exc import IntegrityError, OperationalError
+from sqlalchemy.orm import Session
+from sqlalchemy.orm.exc import ObjectDeletedError, StaleDataError
+
+from pillarbox.db.markers import Lane
+from services.waiting import wait_until
+from tests.support.cli.processes import Cli
+from tests.support.databases.migrations import on_databases
+from tests.support.outbox.catalog import APP, Book, Brand, Catalog, Product, Review, Tag
+from tests.support.paths import ROOT, python_path
+
+KEYS = 12
+WRITERS = 3
+
+
+def write(session: Session, rng: random.Random) -> None:
+    key, other, name = rng.randrange(1, KEYS), rng.randrange(1, KEYS), rng.choice("abc")
+    writes = [
+        lambda: session.merge(Brand(id=key, name=name)),
+        lambda: session.merge(Tag(id=key, name=name)),
+        lambda: session.add(rng.choice([Product, Book])(id=key, name=name, brand_id=rng.choice([other, None]))),
+        lambda: session.merge(Review(id=other, product_id=key, stars=rng.randrange(3))),
+        lambda: session.execute(update(Product).where(Product.id >= key).values(name=name)),
+        lambda: session.execute(text(f"INSERT INTO links VALUES ({key}, {other})")),
+        lambda: session.execute(text(f"DELETE FROM links WHERE tag_id = {key}")),
+        lambda: session.execute(text(f"UPDATE books SET pages = {other} WHERE id = {key}")),
+        lambda: session.execute(text(f"UPDATE products SET brand_id = {other} WHERE id = {key}")),
+        lambda: session.execute(delete(model := rng.choice([Product, Brand, Tag, Review])).where(model.id == key)),
+    ]
+    rng.choice(writes)()
+
+
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+@on_databases("postgres", "mysql", "mariadb", pytest.param("sqlite", marks=pytest.mark.long))
+@pytest.mark.parametrize(("seed", "kills"), [(1, 2), pytest.param(2, 20, marks=pytest.mark.long)])
+def test_the_copy_is_exact_after_random_writes_and_crashes(
+    database_url: str, tmp_path: Path, seed: int, kills: int
+) -> None:
+    catalog = Catalog(database_url)
+    variables = {"CATALOG": database_url, "PILLARBOX_APP": APP, "PYTHONPATH": python_path(ROOT)}
+    stopping = threading.Event()
+    rng = random.Random(seed)
+
+    def keep_writing(writer: int) -> None:
+        own_rng = random.Random(seed * WRITERS + writer)
+        conflicts = (IntegrityError, OperationalError, StaleDataError, ObjectDeletedError)
+        while not stopping.wait(0.01):
+            with Session(catalog.engine) as session, suppress(*conflicts):
+                for _ in range(own_rng.randint(1, 2)):
+                    write(session, own_rng)
+                session.flush()
+                if own_rng.random() < 0.9:
+                    session.commit()
+
+    def read_builder() -> object:
+        return catalog.execute("SELECT builder FROM pillarbox_publication")
+
+    with ThreadPoolExecutor(WRITERS) as pool:
+        writers = [pool.submit(keep_writing, number) for number in range(WRITERS)]
+        try:
+            for _ in range(kills):
+                previous = read_builder()
+                with Cli(tmp_path).started("relay", "--lease", "2", "--broker-timeout", "1", env=variables) as relay:
+                    relay.until(lambda previous=previous: read_builder() != previous)
+                    for _ in range(rng.randint(10, 20)):  # A second builder competes, as a paused relay would.
+                        count = len(catalog.events())
+                        wait_until(lambda count=count: len(catalog.events()) > count)
+                        catalog.builder.build(Lane.LIVE)
+        finally:
+            stopping.set()
+        for writer in writers:
+            writer.result()
+
+    catalog.builder.build_all([Lane.LIVE, Lane.BACKFILL, Lane.FAILED])
+    if catalog.engine.name == "mysql":  # Only there does a cascade need a check.
+        catalog.builder.build_all()
+    assert catalog.copy() == catalog.rows()
+    assert catalog.rows()
+    catalog.engine.dispose()
