@@ -117,6 +117,8 @@ EXCEPTIONS = {
     "core.relay.repair.redirect:Redirect._iter_rows": Allowance(3 * SIZE, "`redirect` searches all unsent events"),
     "ops.queries.facts:read_write_rate": Allowance(21_000, "reads the newest 10,000 events, which MySQL counts twice"),
     "ops.repair.erase:_erase_audit_texts": Allowance(SIZE + MAX_ROWS, "`erase` searches the whole audit log"),
+    "ops.repair.erase:find_erasure_times": Allowance(SIZE, "`reprocess` reads all erasures from the audit logs"),
+    "core.retention.pruned_period:read_pruned_until": Allowance(SIZE, "`reprocess` reads the prunes of 400 days"),
     "ops.repair.prune_preview:preview": Allowance(10 * SIZE, "`prune --dry-run` counts the events in each state"),
 }
 """The functions whose statements may read more than `MAX_ROWS`."""

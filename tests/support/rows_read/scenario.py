@@ -79,7 +79,7 @@ class Shop:
         box = Pillarbox(self.engine, broker="database", relay_settings=RELAY_SETTINGS)
         failures = FailurePolicy(retry=RETRY, on_error={KeyError: "dead_letter"})
         billing = box.consumer("billing", sources=["orders", "refunds"], failures=failures)
-        mailer = box.consumer("mailer", sources=["orders"], failures=failures)
+        mailer = box.consumer("mailer", sources=["orders"], start_at="earliest", failures=failures)
         effects = Effects("mailer", self.engine)
 
         @billing.on("order.placed")

@@ -14,6 +14,7 @@ import msgspec
 from sqlalchemy import Connection
 
 from pillarbox.core.inbox import event_types
+from pillarbox.core.inbox.parking import STATES
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.raw_sql import execute
 
@@ -99,7 +100,8 @@ def has_events(connection: Connection, consumer: str) -> bool:
 
 
 def has_parked_events(connection: Connection, consumer: str) -> bool:
-    sql = "SELECT 1 FROM pillarbox_inbox_parked WHERE consumer = ? LIMIT 1"
+    """Return whether the consumer has a parked event. This reads only the index ``pillarbox_inbox_parked_state``."""
+    sql = f"SELECT 1 FROM pillarbox_inbox_parked WHERE state IN {STATES} AND consumer = ? LIMIT 1"
     return execute(connection, sql, consumer).first() is not None
 
 
