@@ -184,3 +184,12 @@ def test_ctrl_c_has_the_same_effect_everywhere(
     command = [sys.executable, *PROGRAMS[program]]
     result = subprocess.run(command, cwd=cli.folder, env=environment(ENV), timeout=60, check=False)
     assert (result.returncode, count_handled(shop)) == (code, handled)
+
+
+def test_a_temporary_consumer_is_selected_by_its_name(cli: Cli, sqlite_url: str) -> None:
+    Shop.create(sqlite_url, "database")
+    more = 'pillarbox.consumer("temporary:cache", sources=["orders"]).on("order.created")(handle)'
+    (cli.folder / "shop.py").write_text(APP.format(database=sqlite_url, settings="", handler="pass", more=more))
+
+    finished = cli.run("consume", "temporary:cache", "--until-empty", env=ENV)
+    assert (finished.code, "consumer stock" in finished.err) == (0, False), finished.err
