@@ -30,7 +30,7 @@ class Shop:
         with self.engine.begin() as connection:
             connection.execute(text("CREATE TABLE page (slug VARCHAR(20) PRIMARY KEY)"))
 
-        self.guide = {"box": self.box, "SessionLocal": sessions}
+        self.guide = {"engine": self.engine, "SessionLocal": sessions}
         for _, code in blocks(ROOT / "docs" / "guides" / "adding-events.md"):
             if "one_transaction" in code:
                 exec(code.partition("\nwith one_transaction")[0], self.guide)
