@@ -9,13 +9,22 @@ from typing import Any
 
 from django.db import connections, transaction
 
+from pillarbox.core.consumer import Consumer
 from pillarbox.core.outbox.sql.insert import ConnectionExecutor, Row, find_stored_ids
 from pillarbox.db.schema import inbox_metadata, outbox_meta, outbox_metadata, outbox_partition, outbox_relay
 from pillarbox.frameworks.django import conf, outbox
 from pillarbox.frameworks.django.changes import list_declarations
+from pillarbox.frameworks.django.consumer import discover
 from pillarbox.frameworks.django.rows import create_builders
 from pillarbox.frameworks.django.transactions import borrow_connection
-from pillarbox.testing.recorder import OutboxRecorder, Schedule, StoredEvent, parse_stored_event, read_schedule
+from pillarbox.testing.recorder import (
+    HasConsumers,
+    OutboxRecorder,
+    Schedule,
+    StoredEvent,
+    parse_stored_event,
+    read_schedule,
+)
 from pillarbox.testing.rows import build_events
 
 
@@ -41,6 +50,9 @@ class DjangoRecorder(OutboxRecorder):
         _build_row_events()
         super().clear()
         self._written = []
+
+    def _list_consumers(self, targets: Sequence[HasConsumers | Consumer]) -> list[Consumer]:
+        return super()._list_consumers(targets or list(discover().values()))
 
     def _on_rows_written(self, sender: str, rows: Sequence[Row], **_: Any) -> None:
         self._on_add([row.message for row in rows])

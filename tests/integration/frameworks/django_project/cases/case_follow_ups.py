@@ -4,12 +4,20 @@ from datetime import UTC, datetime, timedelta
 
 from django.db.transaction import atomic
 from django.test import TestCase
+from shop.models import Reservation
+from shop.orders import place_order
 
 from pillarbox import Event
 from pillarbox.frameworks.django import Consumer, captured_events, outbox
 
 
 class FollowUpEvents(TestCase):
+    def test_deliver_all_runs_the_consumers_of_the_project(self):
+        with captured_events() as events:
+            place_order(1)
+
+        assert (events.deliver_all().applied, Reservation.objects.count()) == (1, 1)
+
     def test_follow_up_events_are_delivered_after_the_capturing_block_has_ended(self):
         consumer = Consumer("follow-ups", sources=["orders"])
         tomorrow = datetime.now(UTC) + timedelta(days=1)
