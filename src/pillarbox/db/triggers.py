@@ -243,7 +243,7 @@ def _define_for_sqlite(connection: Connection, naming: Naming, publication: str,
     table = watch.column.quote_table(connection)
     bodies = {"INSERT": mark_new, "UPDATE": f"{mark_old} AND {has_changed}; {mark_new}", "DELETE": mark_old}
     for write, body in bodies.items():
-        yield watch.column, [f"CREATE TRIGGER {_NAME} AFTER {write} ON {table} BEGIN {naming(body)}; END"]
+        yield watch.column, [f"CREATE TRIGGER IF NOT EXISTS {_NAME} AFTER {write} ON {table} BEGIN {naming(body)}; END"]
 
 
 def _define_for_mysql(connection: Connection, naming: Naming, publication: str, watch: Watch) -> _Definitions:

@@ -12,7 +12,7 @@ from sqlalchemy.exc import DBAPIError
 from pillarbox.core.rows.builder import Builder
 from pillarbox.db import triggers
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.db.dialects import MYSQL, dialect_of
+from pillarbox.db.dialects import MYSQL, POSTGRES, dialect_of
 from pillarbox.db.inspection import has_table
 from pillarbox.db.naming import Naming
 from pillarbox.db.raw_sql import execute
@@ -20,6 +20,7 @@ from pillarbox.db.triggers import Trigger
 from pillarbox.errors import TriggersMissingError
 
 _ER_TABLEACCESS_DENIED: Final = 1142
+_ER_TRG_ALREADY_EXISTS: Final = 1359
 _ER_BINLOG_CREATE_ROUTINE_NEED_SUPER: Final = 1419
 _WITHOUT_TRIGGERS: Final = "If you cannot have triggers, pass triggers=False and check_every=SECONDS to publish()."
 
@@ -54,15 +55,18 @@ def _install(builder: Builder, begin: Begin) -> str:
     for trigger in missing:
         if trigger not in skipped:
             with begin() as connection:
-                _create(connection, naming, trigger)
+                _create(connection, naming, trigger, is_listed=trigger.name in existing)
 
     for name in existing - {trigger.name for trigger in wanted}:
         with begin() as connection:
             triggers.drop_trigger(connection, naming, name)
 
     with begin() as connection:
-        builder.register(connection)
         builder.request_check(connection)
+        # A builder may hold this row's lock while it waits for a table that the migration has locked.
+        sql = "SELECT 1 FROM pillarbox_publication WHERE publication = ?"
+        if not builder.execute(connection, sql, builder.name).all():
+            builder.register(connection)
 
     if skipped:
         return (
@@ -99,21 +103,26 @@ def _list_tables(missing: Sequence[Trigger]) -> str:
     return ", ".join(sorted({trigger.column.table for trigger in missing}))
 
 
-def _create(connection: Connection, naming: Naming, trigger: Trigger) -> None:
+def _create(connection: Connection, naming: Naming, trigger: Trigger, *, is_listed: bool) -> None:
+    """Create or replace a trigger. Other processes may be doing the same."""
+    dialect = dialect_of(connection)
     try:
-        if trigger.name in {name for name, _ in triggers.list_triggers(connection, naming)}:
+        if dialect is POSTGRES:
+            execute(connection, f"SELECT pg_advisory_xact_lock(hashtext('{trigger.name}'))")
+        if is_listed or dialect is POSTGRES:
             triggers.drop_trigger(connection, naming, trigger.name)
         for statement in trigger.statements:
             execute(connection, statement)
     except DBAPIError as error:
-        raise TriggersMissingError(
-            f"The database refused a trigger on {trigger.column.table}: {error.orig}",
-            fix=f"{_advise(connection, error)} {_WITHOUT_TRIGGERS}",
-        ) from error
+        code = error.orig.args[0] if error.orig and dialect is MYSQL else None
+        if code != _ER_TRG_ALREADY_EXISTS:
+            raise TriggersMissingError(
+                f"The database refused a trigger on {trigger.column.table}: {error.orig}",
+                fix=f"{_advise(connection, code)} {_WITHOUT_TRIGGERS}",
+            ) from error
 
 
-def _advise(connection: Connection, error: DBAPIError) -> str:
-    code = error.orig.args[0] if error.orig and dialect_of(connection) is MYSQL else None
+def _advise(connection: Connection, code: object) -> str:
     if code == _ER_BINLOG_CREATE_ROUTINE_NEED_SUPER:
         return (
             "As an administrator, run `SET GLOBAL log_bin_trust_function_creators = 1`, and migrate again."
@@ -125,4 +134,4 @@ def _advise(connection: Connection, error: DBAPIError) -> str:
         user, _, host = account.rpartition("@")
         return f"Run `GRANT TRIGGER, SELECT, INSERT ON {database}.* TO '{user}'@'{host}'`, and migrate again."
 
-    return "Migrate again, as the table's owner."
+    return "Remove that cause, and migrate again as the table's owner."

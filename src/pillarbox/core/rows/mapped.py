@@ -27,13 +27,14 @@ from pillarbox.core.outbox.outbox import Outbox
 from pillarbox.core.rows.builder import Builder
 from pillarbox.core.rows.installation import install_triggers
 from pillarbox.core.rows.publication import Declaration, Join, Path, Publication, Relation, begin_sql
+from pillarbox.db.application.transaction_state import is_autocommit
 from pillarbox.db.connections.consumer_engine import is_async_database
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.db.connections.execution_options import BEGIN_OPTION
 from pillarbox.db.naming import Naming
 from pillarbox.db.triggers import KeyColumn
-from pillarbox.errors import ConfigError
+from pillarbox.errors import ConfigError, NoTransactionError
 from pillarbox.events.destination import To
 from pillarbox.events.event import Event
 
@@ -107,11 +108,21 @@ class MappedDatabase:
 
     @contextmanager
     def begin(self) -> Iterator[Connection]:
-        is_in_test = isinstance(self.bind, Connection)
-        with self.connect() as connection, connection.begin_nested() if is_in_test else connection.begin():
-            for statement in () if is_in_test else begin_sql(connection.dialect.name):
-                connection.exec_driver_sql(statement)
-            yield connection
+        if isinstance(self.bind, Connection):
+            with self.bind.begin_nested():
+                yield self.bind
+            return
+
+        with self.connect() as connection:
+            if is_autocommit(connection) and connection.dialect.name != "sqlite":
+                connection.execution_options(isolation_level="READ COMMITTED")
+
+            with connection.begin():
+                if is_autocommit(connection):  # A failed batch could not put its markers back.
+                    raise NoTransactionError("The engine of the published models is in AUTOCOMMIT mode.")
+                for statement in begin_sql(connection.dialect.name):
+                    connection.exec_driver_sql(statement)
+                yield connection
 
     def add_all(self, connection: Connection, events: Sequence[Event[Any]], to: To | None) -> list[str]:
         return [queued.id for queued in self._outbox.add_all(connection, events, to)]

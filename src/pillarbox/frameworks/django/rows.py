@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 import django
 import django.conf
 from django.apps import apps
-from django.db import Error, connections, models, reset_queries, router, transaction
+from django.db import DEFAULT_DB_ALIAS, Error, connections, models, reset_queries, router, transaction
 from django.db.models import Model, QuerySet
 from django.db.models.expressions import RawSQL
 from sqlalchemy import Connection, Engine
@@ -30,9 +30,12 @@ from pillarbox.frameworks.django import conf, outbox
 from pillarbox.frameworks.django.changes import list_declarations
 from pillarbox.frameworks.django.primary_reads import reading_from_primary
 from pillarbox.frameworks.django.transactions import borrow_connection
+from pillarbox.support.text.logs import get_logger
 
 if TYPE_CHECKING:
     from pillarbox.support.config import Config
+
+_log = get_logger("pillarbox.rows")
 
 _TABLE_IN_QUERY: Final = re.compile(r'\b(?:FROM|JOIN)\s+(?:[`"]([^`"]+)[`"]|(\w+))', re.IGNORECASE)
 _CONTENT_TYPES: Final = "django_content_type"  # Django caches these rows, and only migrations change them.
@@ -112,8 +115,12 @@ def create_builders(alias: str) -> list[Builder]:
 
     aliases = conf.current().databases
     for declaration in declarations:
-        if not any(router.allow_migrate_model(each, declaration.model) for each in aliases):
+        is_migrated = any(router.allow_migrate_model(each, declaration.model) for each in aliases)
+        if not is_migrated or _find_written_database(declaration.model) not in (None, *aliases):
             raise declaration.refuse('Add its database to PILLARBOX["DATABASES"].')
+
+    if alias in aliases and not connections[alias].settings_dict["AUTOCOMMIT"]:  # Then `atomic` would never commit.
+        raise declarations[0].refuse(f"Remove AUTOCOMMIT from the settings of the database {alias!r}.")
 
     database = _DjangoDatabase(alias)
     return [
@@ -121,6 +128,16 @@ def create_builders(alias: str) -> list[Builder]:
         for declaration in declarations
         if alias in aliases and router.allow_migrate_model(alias, declaration.model)
     ]
+
+
+def _find_written_database(model: type[Model]) -> str | None:
+    """Return the database that the routers write a model to, or None if only a request or a row decides that."""
+    try:
+        alias = router.db_for_write(model)
+    except Exception as error:  # noqa: BLE001 - Without a request, a router can raise any exception.
+        _log.debug("%s has no fixed database: %r", model.__name__, error)
+        return None
+    return None if alias == DEFAULT_DB_ALIAS else alias  # That is also Django's answer if no router has one.
 
 
 def create_builders_for(config: Config) -> list[Builder]:

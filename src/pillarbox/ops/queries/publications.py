@@ -22,7 +22,7 @@ class PublicationFacts(NamedTuple):
     Attributes:
         seen_at: When a process with its code last worked on it, if ever.
         problem: Why that process refuses to build its events, or an empty string.
-        oldest: When the oldest live change without an event was made, if there is one.
+        oldest: When the oldest live change without an event was made, or when an unfinished check last advanced.
         failures: The error for each failing key.
     """
 
@@ -41,7 +41,9 @@ def read_publications(connection: Connection) -> list[PublicationFacts]:
     marker = outbox_marker.c
     for row in connection.execute(select(outbox_publication).order_by(outbox_publication.c.publication)).all():
         markers = select().where(marker.publication == row.publication).order_by(marker.marker_id)
-        oldest = connection.scalar(markers.add_columns(marker.marked_at).where(marker.lane == Lane.LIVE.value).limit(1))
+        first = markers.add_columns(marker.marked_at).limit(1)
+        times = [connection.scalar(first.where(marker.lane == lane.value)) for lane in (Lane.LIVE, Lane.CHECK)]
+        oldest = min(filter(None, times), default=None)
         failed = markers.add_columns(marker.row_key, marker.error).where(marker.lane == Lane.FAILED.value)
         publication = PublicationFacts(
             name=row.publication,

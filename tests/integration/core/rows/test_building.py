@@ -147,6 +147,21 @@ def test_an_undeclared_read_is_refused_with_the_exact_declaration(create_catalog
         assert not catalog.events()
 
 
+@on_databases("sqlite", "postgres", "mysql")
+def test_an_engine_in_autocommit_mode_loses_no_marker(catalog: Catalog) -> None:
+    engine = open_engine(catalog.url, isolation_level="AUTOCOMMIT")
+    catalog.execute("UPDATE products SET name = 'new'")
+    builder = create_builder(catalog.box, engine)
+    if engine.name == "sqlite":
+        with pytest.raises(PillarboxError, match="AUTOCOMMIT"):
+            builder.build_all()
+        builder = catalog.builder
+
+    builder.build_all()
+    assert catalog.copy() == catalog.rows()
+    engine.dispose()
+
+
 class Guid(TypeDecorator):
     impl = CHAR(32)
     cache_ok = True

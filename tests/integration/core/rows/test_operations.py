@@ -1,6 +1,7 @@
 """Relays build the events, and the commands check, repair, report and remove a publication."""
 
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
@@ -9,10 +10,11 @@ from pillarbox.db.naming import PLAIN
 from pillarbox.db.triggers import drop_triggers
 from services.waiting import wait_until
 from tests.support.cli.fixtures import inline as inline
-from tests.support.cli.processes import Finished, Inline
+from tests.support.cli.processes import Cli, Finished, Inline
 from tests.support.databases.migrations import on_databases
 from tests.support.deadlines import FOREVER
 from tests.support.outbox.catalog import APP, Catalog
+from tests.support.paths import ROOT, python_path
 
 Run = Callable[..., Finished]
 
@@ -110,3 +112,14 @@ def test_a_standby_builds_if_the_active_relay_lacks_the_code(catalog: Catalog) -
         with catalog.box.running():
             catalog.execute("UPDATE products SET name = 'new'")
             wait_until(lambda: active.stats.sent == 4)
+
+
+@on_databases("postgres")
+def test_follow_builds_while_debezium_publishes(catalog: Catalog, tmp_path: Path) -> None:
+    catalog.execute("UPDATE pillarbox_meta SET mode = 'debezium'", "UPDATE products SET name = 'new'")
+    variables = {"CATALOG": catalog.url, "PILLARBOX_APP": APP, "PYTHONPATH": python_path(ROOT)}
+    with Cli(tmp_path).started("resync", "--follow", env=variables) as process:
+        process.until(lambda: catalog.copy() == catalog.rows())
+        process.interrupt()
+        assert process.ended().code == 0
+    assert catalog.execute("SELECT builder FROM pillarbox_publication") == [(None,)]

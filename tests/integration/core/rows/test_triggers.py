@@ -1,10 +1,13 @@
 """The triggers see what the database changes by itself, and never break the application's writes."""
 
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from uuid import uuid4
 
 import pytest
-from sqlalchemy import MetaData, create_engine, text
+from alembic.migration import MigrationContext
+from alembic.operations import Operations
+from sqlalchemy import MetaData, String, create_engine, text
 
 from pillarbox import PillarboxError, tables
 from pillarbox.core.rows.installation import require_triggers
@@ -171,3 +174,26 @@ def test_a_missing_privilege_gets_its_remedy_and_the_doctor_finds_a_dropped_defi
     finally:
         migrator.dispose()
         catalog.execute(f"DROP USER IF EXISTS {user}")
+
+
+@pytest.mark.matrix("each_case_and_database")
+def test_several_processes_can_install_at_once(catalog: Catalog) -> None:
+    with catalog.engine.begin() as connection:
+        drop_triggers(connection, PLAIN)
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(lambda _: catalog.box.install(), range(3)))
+    require_triggers(catalog.builder)
+
+
+@on_databases("sqlite", "postgres")
+def test_alembics_two_lines_repair_the_triggers_of_a_rebuilt_table(catalog: Catalog) -> None:
+    with catalog.engine.connect() as connection:
+        context = MigrationContext.configure(connection)
+        with connection.begin(), Operations(context).batch_alter_table("tags") as batch:
+            batch.alter_column("name", type_=String(80))
+        catalog.box.install_triggers(connection)
+        connection.commit()
+
+    catalog.assert_exact()
+    catalog.execute("UPDATE tags SET name = 'renamed'")
+    catalog.assert_exact()
