@@ -13,7 +13,7 @@ from typer.main import get_command
 from pillarbox.cli.app import make_app
 from pillarbox.ops.dashboard.actions import ACTIONS
 from tests.support.layouts.checks import ADDED, ALL, ANY, Action, Command, check_layout
-from tests.support.layouts.rows import allow_pruning
+from tests.support.layouts.rows import add_publication, allow_pruning
 
 REPLAYED = {"parked": "id = 4", "hold": ALL, "inbox_parked": ALL, "inbox_hold": ALL}
 DISCARDED = REPLAYED | {"inbox_event": ADDED}
@@ -77,6 +77,7 @@ CASES = [
     Command("retire stock --reason test --yes", EMPTIED_INBOX | RETIRED),
     Command("prune --keep 0s", {"event": "id <= 2", "receipt": ALL} | BOOKKEEPING, prepare=allow_pruning),
     Command("prune --part inbox", {"inbox_event": "applied_at < '2021-01-01'"}, needs="inbox"),
+    Command("unpublish products --yes", {"publication": ALL}, prepare=add_publication),
     Command("ack no-relay --reason test", {"audit": ADDED}, needs_selection=True),
     Command("switch-broker --reason test", {"audit": ADDED, "state": ANY}, needs_selection=True),
     Command(
@@ -104,6 +105,7 @@ CASES = [
 
 COMMANDS_WITHOUT_CASE = {
     "init": "It creates the tables of each layout.",
+    "resync": "It needs published models, which only an application has.",
     "dashboard": "It serves the pages on which the actions run.",
     "metrics": "It runs until it is stopped, and reads each outbox separately with the monitor of `status`.",
     **dict.fromkeys(("run", "consume"), "A consumer's database comes from the application, not from a selection."),

@@ -108,6 +108,10 @@ def pause_mail(half: Half) -> None:
     engine.dispose()
 
 
+def add_publication(_deployment: Deployment, half: Half) -> None:
+    half.shop.execute("INSERT INTO pillarbox_publication (publication) VALUES ('products')")
+
+
 def allow_pruning(deployment: Deployment, half: Half) -> None:
     """Close the finding that stops pruning, and make the published events much older than the consumers' delay."""
     finished = deployment.run("ack", "broker-changed", "--resolved", "--reason", "test", "--outbox", half.name)
