@@ -91,9 +91,9 @@ def test_the_statements_of_a_revision_never_change() -> None:
     assert checksums == CHECKSUMS, "existing databases would not get this change, so put it in a new revision"
 
 
-def test_the_changelog_has_the_upgrade_to_the_latest_revision() -> None:
-    changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
-    assert f"\n## Upgrade to revision {scripts.latest_revision()} " in changelog
+def test_the_guide_has_the_upgrade_to_the_latest_revision() -> None:
+    guide = (ROOT / "docs/reference/upgrading.md").read_text(encoding="utf-8")
+    assert f"\n## Upgrade to revision {scripts.latest_revision()}\n" in guide
 
 
 def test_each_django_migration_installs_its_own_revision() -> None:
@@ -141,8 +141,8 @@ def list_added_indexes(revision: int) -> Iterator[AddedIndex]:
                 yield AddedIndex(match[1], match[2], statement, previous)
 
 
-def list_unchecked_indexes(changelog: str) -> list[str]:
-    """List the added indexes that lack the check from "Add an index", or their statement in the changelog."""
+def list_unchecked_indexes(guide: str) -> list[str]:
+    """List the added indexes that lack the check from "Add an index", or their statement in the guide."""
     unchecked = []
     for revision in range(1, scripts.latest_revision() + 1):
         for index in list_added_indexes(revision):
@@ -155,26 +155,24 @@ def list_unchecked_indexes(changelog: str) -> list[str]:
             ]
             # SQL joins string constants that are on consecutive lines.
             previous = " ".join(re.sub(r"'\n\s*'", "", index.previous_statement).split())
-            if concurrent not in changelog or not all(text in previous for text in check):
+            if concurrent not in guide or not all(text in previous for text in check):
                 unchecked.append(index.name)
     return unchecked
 
 
-def test_an_index_of_an_existing_table_is_checked_and_is_in_the_changelog() -> None:
-    changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
-    assert not list_unchecked_indexes(changelog), 'follow "Add an index" in docs/internals/migrations.md'
+def test_an_index_of_an_existing_table_is_checked_and_is_in_the_guide() -> None:
+    guide = (ROOT / "docs/reference/upgrading.md").read_text(encoding="utf-8")
+    assert not list_unchecked_indexes(guide), 'follow "Add an index" in docs/internals/migrations.md'
 
 
-def test_an_index_without_its_check_or_changelog_entry_is_noticed(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_an_index_without_its_check_or_guide_entry_is_noticed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     check, create = read_index_example()
-    changelog = create.replace("IF NOT EXISTS", "CONCURRENTLY")
+    guide = create.replace("IF NOT EXISTS", "CONCURRENTLY")
     add_revisions(monkeypatch, tmp_path, {"outbox": [check, create]})
-    assert "pillarbox_event_time" not in list_unchecked_indexes(changelog)
-    assert "pillarbox_event_time" in list_unchecked_indexes(changelog="")
+    assert "pillarbox_event_time" not in list_unchecked_indexes(guide)
+    assert "pillarbox_event_time" in list_unchecked_indexes(guide="")
     (scripts.FOLDER / "postgresql" / f"{NEXT:04d}_outbox.sql").write_text(create)
-    assert "pillarbox_event_time" in list_unchecked_indexes(changelog)
+    assert "pillarbox_event_time" in list_unchecked_indexes(guide)
 
 
 def list_tables_scanned_by_upgrade(engine: Engine, revision: int) -> set[str]:
