@@ -238,6 +238,54 @@ def test_a_move_changes_only_an_events_row_id_and_the_time_of_its_recording(item
 
 
 @on_servers
+def test_an_event_whose_type_is_a_space_is_not_lost_in_a_move(item: Item) -> None:
+    """MySQL ignores trailing spaces when it compares text."""
+    with item.engine.begin() as connection:
+        item.add(connection, " ")
+        item.overtake()
+        item.update(connection, "mine")
+
+    assert item.queued() == ["other", " "]
+
+
+@on_drivers("mysql-pymysql", "mariadb-pymysql")
+def test_events_move_in_a_session_with_safe_updates(item: Item) -> None:
+    second = Item(item.engine)
+    with create_engine(item.engine.url, poolclass=NullPool).begin() as connection:
+        connection.execute(text("SET sql_safe_updates = 1"))
+        second.add(connection, "mine")
+        item.add(connection, "mine")
+        item.overtake()
+        item.update(connection, "mine")
+
+    assert (item.queued(), second.queued()) == (["other", "mine"], ["mine"])
+
+
+@on_postgres
+def test_the_estimated_cost_of_the_check_does_not_grow_with_the_outbox(item: Item) -> None:
+    """Above ``jit_above_cost``, the server would compile the statement in each commit."""
+    fill = """
+        INSERT INTO pillarbox_event (
+            event_id, event_key, event_type, schema_version, destination, content_type, payload, occurred_at,
+            recorded_at
+        )
+        SELECT n, md5(CAST(n AS text)), 'old', 1, '', '', '', now(), now() FROM generate_series(1, 30000) n
+    """
+    with item.engine.connect() as connection:
+        statements = []
+        event.listen(connection, "before_cursor_execute", lambda *arguments: statements.append(arguments[2:4]))
+        item.add(connection, "mine")
+        item.update(connection, "mine")
+        connection.commit()
+        [(check, parameters)] = [statement for statement in statements if "LATERAL" in statement[0]]
+
+        connection.exec_driver_sql(f"{fill}; ANALYZE pillarbox_event")
+        [plan] = connection.exec_driver_sql(f"EXPLAIN (FORMAT JSON) {check}", parameters).scalar_one()
+
+    assert plan["Plan"]["Total Cost"] < 50
+
+
+@on_servers
 def test_an_event_moves_if_only_another_key_of_its_transaction_was_overtaken(item: Item) -> None:
     second = Item(item.engine)
     with item.engine.begin() as connection:
