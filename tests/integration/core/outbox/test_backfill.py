@@ -178,6 +178,22 @@ def test_a_key_type_is_refused_only_where_its_comparisons_disagree_with_its_orde
         assert fill().rows == 3
 
 
+@pytest.mark.parametrize("database_name", ["mysql"], indirect=True)
+def test_a_model_of_an_existing_table_need_not_give_the_length_of_its_key(shop: Engine) -> None:
+    class Base(DeclarativeBase):
+        pass
+
+    class Country(Base):
+        __tablename__ = "countries"
+        code: Mapped[str] = mapped_column(primary_key=True)
+
+    with shop.begin() as connection:
+        connection.execute(text("CREATE TABLE countries (code varchar(2) PRIMARY KEY)"))
+        connection.execute(insert(Country), [{"code": "de"}, {"code": "fr"}])
+
+    assert run(shop, Country, lambda country: to_event(Order(id=1, name=country.code)), batch_size=1).rows == 2
+
+
 @on_drivers("sqlite-aiosqlite", "postgres-asyncpg", fixture="async_engine")
 def test_an_async_session_backfills_through_run_sync(async_engine: AsyncEngine) -> None:
     name = unique("order")
