@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import NullPool, create_engine, make_url
 
-from services.access import fresh_database
+from services.access import fresh_database, unique
 from tests.support.frameworks.django_example import Project, database, run_script
 from tests.support.frameworks.serving import count
 
@@ -24,6 +24,10 @@ class ReadRouter:
 class CrmRouter:
     def db_for_read(self, model, **hints):
         return "crm" if model._meta.app_label == "shop" else None
+
+class ForeignCrmRouter(CrmRouter):
+    def allow_migrate(self, db, app_label, **hints):
+        return app_label != "shop"
 """
 
 READ_IN_A_HANDLER = """
@@ -120,3 +124,25 @@ def test_a_model_that_is_only_read_from_another_database_is_read_there_in_a_hand
 
         project.settings["DATABASE_ROUTERS"] = ["routers.CrmRouter", "routers.ReplicaRouter"]
         assert "the total is 2" in run_script(project, READ_IN_A_HANDLER)
+
+
+def test_a_handler_needs_only_the_privilege_to_read_another_databases_model(postgres_url: str, tmp_path: Path) -> None:
+    (tmp_path / "routers.py").write_text(ROUTER)
+    project = Project(tmp_path, postgres_url)
+    project.migrate()
+    reader = unique("reader")
+
+    def execute(url: str, sql: str) -> None:
+        with create_engine(url, poolclass=NullPool).begin() as connection:
+            connection.exec_driver_sql(sql)
+
+    with fresh_database(postgres_url, template=make_url(postgres_url).database) as crm_url:
+        execute(postgres_url, "DROP TABLE shop_order CASCADE")
+        execute(crm_url, "INSERT INTO shop_order (id, total) VALUES (1, 2)")
+        execute(crm_url, f"CREATE USER {reader} PASSWORD 'x'; GRANT SELECT ON shop_order TO {reader}")
+        project.settings["DATABASES"]["crm"] = database(crm_url, USER=reader, PASSWORD="x")
+        project.settings["DATABASE_ROUTERS"] = ["routers.ForeignCrmRouter"]
+        try:
+            assert "the total is 2" in run_script(project, READ_IN_A_HANDLER)
+        finally:
+            execute(crm_url, f"DROP OWNED BY {reader}; DROP USER {reader}")

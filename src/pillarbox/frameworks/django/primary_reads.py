@@ -48,13 +48,13 @@ class _PrimaryRouter:
         if alias not in connections:
             return None
 
-        # Otherwise the alias is only a fallback, for a model that the project may never write.
-        if read_alias and not (is_named_by_reader or _is_copy(read_alias, alias)):
-            return None
-
         options = model._meta
         is_migrated_there = options.managed and router.allow_migrate_model(alias, model)
-        return alias if is_migrated_there or _has_table(alias, options.db_table) else None
+        if not (is_migrated_there or _has_table(alias, options.db_table)):
+            return None
+
+        # Otherwise the alias is only a fallback, for a model that the project may never write.
+        return alias if not read_alias or is_named_by_reader or _is_copy(read_alias, alias) else None
 
 
 def _find_reading_router(model: Any, hints: dict[str, Any]) -> tuple[Any, str | None]:
