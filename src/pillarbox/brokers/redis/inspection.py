@@ -83,7 +83,7 @@ def _read_group(client: RedisClient, stream: str, group: Mapping[str, Any], dead
         waiting=group["pending"] + unread_count,
         oldest_age=max(0, now_ms - oldest_ms) / 1000,
         hosts=sorted(set(hosts)),
-        position=group["last-delivered-id"].decode(),
+        position=f"{group['last-delivered-id'].decode()} {group['pending']}",
         is_other_client=not fields,
     )
 

@@ -15,13 +15,13 @@ class Route(msgspec.Struct, frozen=True, omit_defaults=True):
     """The destinations whose events may reach a consumer. Unless the broker has said otherwise, the names decide.
 
     Attributes:
-        broker: The scheme of the broker's URL.
+        brokers: The URL schemes of the consumer's and the outbox's broker. An SNS topic also reaches an SQS consumer.
         sources: The topics or queues that the consumer reads.
         routed: The destinations that reach one of them, according to the broker.
         unrouted: The destinations that reach none, although the names allow it, as with a queue on RabbitMQ.
     """
 
-    broker: str
+    brokers: Sequence[str]
     sources: Sequence[str]
     routed: Sequence[str] = ()
     unrouted: Sequence[str] = ()
@@ -32,13 +32,15 @@ class Route(msgspec.Struct, frozen=True, omit_defaults=True):
         if destination in self.unrouted or is_task(destination):
             return False
 
-        adapter = find_adapter(self.broker)
         subjects = [subject for source in self.sources for subject in source.split(",")]  # NATS lists its filters.
-        return adapter is None or any(adapter.may_route(destination, subject) for subject in subjects)
+        return any(
+            adapter is None or any(adapter.may_route(destination, subject) for subject in subjects)
+            for adapter in map(find_adapter, self.brokers)
+        )
 
 
 def find_route(
-    broker: str,
+    brokers: Sequence[str],
     sources: set[str],
     subscriptions: Sequence[Subscription],
     asked: Collection[str],
@@ -50,9 +52,9 @@ def find_route(
 
     is_complete = bool(asked and routed) and {subscription.source for subscription in own} == sources
     if not is_complete:
-        return Route(broker, sorted(sources), sorted(routed.union(previous.routed if previous else ())))
+        return Route(brokers, sorted(sources), sorted(routed.union(previous.routed if previous else ())))
 
-    route = Route(broker, sorted(sources), sorted(routed))
+    route = Route(brokers, sorted(sources), sorted(routed))
     return msgspec.structs.replace(
         route, unrouted=[name for name in asked if name not in routed and route.includes(name)]
     )

@@ -3,7 +3,7 @@
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from types import SimpleNamespace
@@ -29,13 +29,16 @@ from pillarbox.wiring.pruning import create_pruner
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 from pillarbox_lab.ports import free_port
 from services.access import unique
+from services.moto import Moto
 from services.waiting import wait_until
 from tests.support.brokers.any_broker import open_broker
 from tests.support.brokers.retention import delete_stored_messages
+from tests.support.brokers.sqs import Sns
 from tests.support.cli.fixtures import inline as inline
 from tests.support.cli.processes import Finished, Inline
 from tests.support.outbox.sql_outbox import SUBTRACT_SECONDS
 from tests.support.servers.rabbitmq_management import with_api
+from tests.support.servers.sqs_server import own_server
 
 pytestmark = pytest.mark.matrix("each_case")
 
@@ -191,6 +194,38 @@ def test_a_stopped_consumer_delays_only_the_events_of_its_destinations(shop: Sho
 
 
 @pytest.mark.matrix("once")
+@pytest.mark.usefixtures("aws_credentials")
+def test_a_topic_waits_for_a_consumer_with_an_sqs_url_although_the_broker_cannot_be_read(shop: Shop) -> None:
+    with own_server(Moto) as server, closing(Sns(server.url)) as sns:
+        topic, queue = sns.missing_destination().name, sns.missing_destination().name
+        sns.subscribe(sns.create_topic(topic), queue, raw=True)
+        sqs_url = server.url.replace("sns://", "sqs://")
+        shop.harness.recording_consumer(shop.name, broker=sqs_url, sources=[queue]).start().stop()
+        with shop.engine.begin() as connection:
+            Outbox().add_all(connection, [Event({}, type="thing.happened", key="1")] * 3, to=topic)
+        relay_for(shop.url, server.url, retention=None).run(until_empty=True)
+
+    shop.pass_days(8)
+    assert (shop.count("pillarbox_receipt"), shop.prune(PILLARBOX_BROKER="database")) == (3, 0)
+
+
+def test_the_expired_messages_of_a_paused_consumer_in_another_database_are_no_progress(remote_shop: Shop) -> None:
+    shop = remote_shop
+    shop.publish(1)
+    shop.consume(1)
+    consumer = shop.harness.recording_consumer(shop.name)
+    consumer.pause()
+
+    with consumer.start():
+        shop.publish(21)
+        shop.prune()
+        delete_stored_messages(shop.broker, shop.harness.source)
+        for _ in range(3):
+            shop.pass_days(4)
+            assert shop.prune() == 0
+
+
+@pytest.mark.matrix("once")
 def test_a_relay_does_not_examine_a_stopped_consumers_events_in_each_run(shop: Shop, monkeypatch) -> None:
     monkeypatch.setattr(background, "MAX_RESCANNED_EVENTS", 10)
     stop_consumer_for_eight_days(shop)
@@ -204,8 +239,8 @@ def test_a_relay_does_not_examine_a_stopped_consumers_events_in_each_run(shop: S
     pruner.prune_once(stats, threading.Event())
     assert stats.pruned == 3
 
-    tomorrow = SimpleNamespace(monotonic=lambda: time.monotonic() + 86_400)
-    monkeypatch.setattr(background, "time", tomorrow)
+    three_runs_later = SimpleNamespace(monotonic=lambda: time.monotonic() + 3 * 60)
+    monkeypatch.setattr(background, "time", three_runs_later)
     pruner.prune_once(stats, threading.Event())
     assert stats.pruned == 24
 

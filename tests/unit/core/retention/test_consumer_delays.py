@@ -101,8 +101,9 @@ def test_messages_that_expire_are_no_progress(members: int) -> None:
     assert measure_daily(*days) == 20
 
 
-def test_a_queue_that_has_expired_completely_waits_for_its_consumer() -> None:
-    days = [lag(waiting, position="7") for waiting in [0, 5, *[0] * 19]]
+@pytest.mark.parametrize("members", [0, 1])
+def test_a_queue_that_has_expired_completely_waits_for_its_consumer(members: int) -> None:
+    days = [lag(waiting, members=members, age=60 * waiting, position="7") for waiting in [0, 5, *[0] * 19]]
     assert measure_daily(*days) == 20
     assert measure_daily(*days, *[lag(0, position="8")] * 7) == 0
 
