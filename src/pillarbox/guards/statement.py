@@ -134,7 +134,7 @@ def read_statement(sql: object, vendor: str, parameters: Any = None) -> Statemen
 
     text = text[_LEADING.match(text).end() :]  # type: ignore[union-attr]
     statement = _read(text, vendor, parameters)
-    if statement.state is State.NONE:  # The state can depend on the parameters.
+    if not (statement.state and parameters):  # The state can depend on the parameters.
         if len(_cache) >= _MAX_CACHED:
             _cache.clear()
         _cache[key] = statement

@@ -36,10 +36,9 @@ class BrokenAtomicError(TransactionAbortedError, TransactionManagementError):
 class _Watched(WatchedConnection):
     aborted_error = BrokenAtomicError
 
-    def __init__(self, db: Any, find_engine: Callable[[Any], Engine | None]) -> None:
+    def __init__(self, db: Any) -> None:
         super().__init__(db.vendor)
         self._db = db
-        self._find_engine = find_engine
         self.is_between_transactions = True
 
     @property
@@ -51,7 +50,9 @@ class _Watched(WatchedConnection):
         return self._db.connection
 
     def find_engine(self) -> Engine | None:
-        return self._find_engine(self._db)
+        from pillarbox.frameworks.django.transactions import find_engine  # It imports SQLAlchemy.
+
+        return find_engine(self._db)
 
     def is_autocommit(self) -> bool:
         return bool(self._db.autocommit)
@@ -89,6 +90,9 @@ def can_commit_alone(db: Any) -> bool:
 
 def watch(db: Any) -> WatchedConnection:
     """Return the rules' view of a connection that has been opened. In a TestCase, each outer block is a transaction."""
+    if not hasattr(db, "pillarbox_watched"):  # Another thread has connected before Django had loaded its apps.
+        watch_connection(db)
+
     watched: _Watched = db.pillarbox_watched
     is_between_transactions = db.autocommit or (bool(db.atomic_blocks) and not is_atomic(db))
     if is_between_transactions != watched.is_between_transactions:
@@ -96,11 +100,12 @@ def watch(db: Any) -> WatchedConnection:
     return watched
 
 
-def watch_connection(db: Any, find_engine: Callable[[Any], Engine | None]) -> None:
-    """Call this each time that Django connects. It replaces methods of this one object, not of its class."""
+def watch_connection(connection: Any, **_: Any) -> None:
+    """Django calls this each time that it connects. It replaces methods of this one object, not of its class."""
+    db = connection
     db.pillarbox_pid = os.getpid()
     if not hasattr(db, "pillarbox_watched"):
-        db.pillarbox_watched = _Watched(db, find_engine)
+        db.pillarbox_watched = _Watched(db)
         db.commit = partial(_commit, db, db.commit)  # Django has no hook before a commit.
         db.rollback = partial(_roll_back, db, db.rollback)
         db.make_cursor = partial(_make_cursor, db.make_cursor)
@@ -176,10 +181,3 @@ def _call_procedure(
     db = cursor.db
     sql = f"CALL {procname}()" if db.vendor == "mysql" else f"SELECT * FROM {procname}()"  # as in the drivers
     return _run_statement(lambda *_: cursor.callproc(procname, *args, **kwargs), sql, None, False, {"connection": db})
-
-
-def record_process(*_: object, **_options: object) -> None:
-    """Do nothing, because `watch_connection` does this."""
-
-
-install_mysql_guard = record_process

@@ -10,8 +10,8 @@ from sqlalchemy import Engine
 
 from pillarbox.effects import Effects
 from pillarbox.frameworks.django import conf, engines
-from pillarbox.frameworks.django.private_django import is_test_case_block
 from pillarbox.frameworks.django.transactions import atomic_engine
+from pillarbox.guards.private_django import is_test_case_block
 from pillarbox.support import test_mode
 
 

@@ -1,4 +1,4 @@
-"""Every use of Django's private attributes."""
+"""The integration's uses of Django's private attributes. The guards have a file of the same name."""
 
 from __future__ import annotations
 
@@ -7,12 +7,6 @@ from contextlib import contextmanager
 from typing import Any
 
 from pillarbox.support.process.dependencies import private_api
-
-
-@private_api("Django", "detect a missing atomic() block in a TestCase")
-def is_test_case_block(block: Any) -> bool:
-    """Return True if a TestCase has opened this ``atomic`` block."""
-    return bool(block._from_testcase)
 
 
 @contextmanager

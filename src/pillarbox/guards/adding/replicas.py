@@ -37,7 +37,3 @@ def _refuse_write(watched: WatchedConnection, statement: Statement) -> None:
             " database for a read replica. A rollback of the block would not discard that event or task.",
             fix=f'List {alias!r} in PILLARBOX["DATABASES"].',
         )
-
-
-def install_mirror_guard(*_: object, **_options: object) -> None:
-    """Do nothing, because `watch_connection` does this."""
