@@ -226,14 +226,15 @@ class Ledger:
                 fix="Return an event for every row. For a row that others must not have, return its deletion event.",
             )
 
-        event = as_event(returned)
-        if event.key is not None:
-            return event
-        if self._publication.ORDERS_BY_AGGREGATE and (event.aggregate or find_aggregate(type(event.payload))):
-            return event
-
         ordering_key = f"{self._publication.name}:{key}"
-        return replace(event, key=ordering_key) if event is returned else Event(returned, key=ordering_key)
+        if not isinstance(returned, Event) and not self._publication.ORDERS_BY_AGGREGATE:
+            return Event(returned, key=ordering_key)
+
+        event = as_event(returned)
+        has_aggregate = event.aggregate or find_aggregate(type(event.payload))
+        if event.key is not None or (has_aggregate and self._publication.ORDERS_BY_AGGREGATE):
+            return event
+        return replace(event, key=ordering_key)
 
     def _encode(self, event: Event[Any]) -> str:
         (draft,) = self._database.drafter.drafts([event], None, _NO_LIMITS)
