@@ -70,7 +70,8 @@ def test_each_program_has_the_same_outcome_in_each_place(
     project = Project(tmp_path, database_url, driver, MAX_TRANSACTION_BYTES=5_000)
     project.migrate()
     project.settings["DATABASES"]["second"] = database(database_url)
-    output = run_script(project, f"from tests.support.programs.guard_rules import main; main({database_url!r})")
+    url = database_url.replace("+psycopg", f"+{driver}")  # The project hides the other driver of PostgreSQL.
+    output = run_script(project, f"from tests.support.programs.guard_rules import main; main({url!r})")
 
     (outcomes,) = re.findall(r"^outcomes: (.*)", output, re.MULTILINE)
     assert json.loads(outcomes) == {
