@@ -132,7 +132,8 @@ def _begin_own_transaction(
 ) -> After | None:
     is_mysql = watched.vendor == "mysql"
     has_later_results = is_mysql and (statement.is_streamed or statement.command == "call")  # COMMIT would drop them.
-    if statement.effect == "none" or has_later_results:
+    is_temporary_table = is_mysql and statement.command in ("create", "drop")  # Other DDL has been refused.
+    if statement.effect == "none" or has_later_results or is_temporary_table:
         return None
 
     # On PostgreSQL, READ ONLY would also refuse nextval(). On MySQL, asking afterwards would reset FOUND_ROWS().

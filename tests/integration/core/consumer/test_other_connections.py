@@ -135,6 +135,14 @@ def test_ddl_is_refused(service: Service, options: Any) -> None:
     assert "second" not in inspect(service.harness.database).get_view_names()
 
 
+@on_sync_servers
+@on_each_mode
+def test_creating_a_temporary_table_is_no_write(service: Service, options: Any) -> None:
+    statements = "CREATE TEMPORARY TABLE report (n int)", "SELECT abs(n) FROM report"
+    assert run_on_second_connection(service, *statements, **options) == []
+    service.harness.database.dispose()
+
+
 @on_postgres
 @pytest.mark.parametrize("reads_first", [True, False])
 def test_copy_on_the_drivers_cursor_is_refused(service: Service, reads_first: bool) -> None:
