@@ -332,6 +332,22 @@ def test_a_period_whose_records_were_pruned_is_refused_in_the_preview(workload: 
     assert ("PB-136" in other.err) == (pruner == "command")
 
 
+@runs_on("database", "mysql+database", in_ci="database")
+def test_a_renamed_consumer_lacks_the_records_that_were_pruned_under_its_old_name(workload: Workload) -> None:
+    stock, old_name = workload.stock, workload.stock.name
+    handle_rounds(workload, 1)
+    age_inbox_records(workload, 1_003)
+    assert workload.run("prune", "--part", "inbox", "--consumer", old_name, "--force", "--keep", "1000d").code == 0
+    handle_rounds(workload, 1)
+
+    stock.name = f"{old_name}-renamed"
+    Page("rename-consumer", workload, OLD=old_name, NEW=stock.name).run("move-handlers")
+    workload.work(stock)
+
+    reprocess(workload, "--dry-run", since="1005d").assert_stderr("PB-136", "pruned")
+    assert reprocess(workload, "--dry-run", "--json", since="998d").json["events"] == len(KEYS)
+
+
 def add_user_event(workload: Workload, user: str) -> None:
     numbers = workload.added.setdefault(user, [])
     numbers.append(len(numbers))

@@ -11,6 +11,7 @@ from django.test import TransactionTestCase
 from shop.models import Reservation
 
 from pillarbox import FailurePolicy, RetryPolicy
+from pillarbox.core.consumer.coordination import first_start
 from pillarbox.frameworks.django import TaskConsumer, clear_tables
 
 from .case_adding import column
@@ -45,6 +46,10 @@ class RunningTasks(TransactionTestCase):
         with consumer.start() as running:
             running.wait_until(lambda: running.stats.applied + running.stats.dead, 60)
         return consumer.stats
+
+    def test_the_first_worker_runs_tasks_that_have_waited_for_long(self):
+        with mock.patch.object(first_start, "_OLD_SECONDS", 0):
+            assert self.run_task(lambda _: None).applied == 1
 
     def test_a_task_can_enqueue_more_tasks_than_one_transaction_allows(self):
         assert self.run_task(lambda _: [send_email.enqueue(number) for number in range(1_001)]).applied == 1
