@@ -113,6 +113,11 @@ def _find_definition(module: str, name: str) -> tuple[str, Definition | None]:
             if child.module == module:  # A package imports its own submodule.
                 return f"{module}.{name}", _parse(f"{module}.{name}")
             return _find_definition(child.module, name)
+    for node in tree.body:
+        if isinstance(node, ast.ImportFrom) and node.module and node.names[0].name == "*":
+            origin, definition = _find_definition(node.module, name)
+            if definition:
+                return origin, definition
     return module, None
 
 
