@@ -123,6 +123,14 @@ def list_triggers(connection: Connection, naming: Naming, publication: str | Non
 
 
 def find_missing(connection: Connection, naming: Naming, triggers: Iterable[Trigger]) -> list[Trigger]:
+    if dialect_of(connection) is POSTGRES:  # Other schemas can have tables of the same names.
+        sql = "SELECT 1 FROM pg_trigger WHERE tgrelid = to_regclass(?) AND tgname = ? AND tgenabled = 'A'"
+        return [
+            trigger
+            for trigger in triggers
+            if not execute(connection, sql, trigger.column.quote_table(connection), trigger.name).all()
+        ]
+
     listed = list_triggers(connection, naming)
     listed_names = {name for name, _ in listed}
     return [
@@ -196,8 +204,8 @@ def _define_for_postgres(connection: Connection, naming: Naming, publication: st
     # An EXCEPTION block that wrote would use a subtransaction ID for each row, so this one only reads.
     mark_row = f"""
         BEGIN
-            old_key := OLD.{column};
-            new_key := NEW.{column};
+            old_key := to_jsonb(OLD.{column}) #>> '{{}}'; -- A cast would remove the padding of CHAR.
+            new_key := to_jsonb(NEW.{column}) #>> '{{}}';
         EXCEPTION
             WHEN undefined_column THEN {request_check};
             WHEN datatype_mismatch THEN -- This connection's plan is older than an ALTER COLUMN TYPE.

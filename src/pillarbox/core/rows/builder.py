@@ -19,11 +19,12 @@ from sqlalchemy import Connection
 from pillarbox.core.rows.ledger import Differences, Ledger
 from pillarbox.core.rows.publication import Path, Publication, RowDatabase
 from pillarbox.db import clock
-from pillarbox.db.dialects import MYSQL, dialect_of, quote_name
+from pillarbox.db.dialects import MYSQL, POSTGRES, dialect_of, quote_name
 from pillarbox.db.markers import FORCED_ROW, ROW, Lane, insert_marker_sql, request_check_sql
 from pillarbox.db.raw_sql import execute, fetch, placeholders
 from pillarbox.db.schema import sanitize_error
 from pillarbox.db.triggers import Watch, digest
+from pillarbox.errors import AccessDeniedError
 from pillarbox.support.text.logs import get_logger
 
 log = get_logger("pillarbox.rows")
@@ -158,6 +159,7 @@ class Builder:
             counts = self.counts.copy()
             try:
                 with begin() as connection:
+                    self._refuse_hidden_rows(connection)
                     has_begun = True
                     result = work(connection, size, row_error)
             except Exception as error:
@@ -170,6 +172,24 @@ class Builder:
             else:
                 self._batch_sizes[lane] = min(max_size, 2 * size)
                 return result
+
+    def _refuse_hidden_rows(self, connection: Connection) -> None:
+        """Raise PB-008 if PostgreSQL's row-level security applies, because a hidden row would count as deleted."""
+        if dialect_of(connection) is not POSTGRES:
+            return
+
+        related = [join.right for path in self.publication.paths for join in path]
+        columns = (self.publication.key, *self.publication.whole_tables, *related)
+        tables = sorted({column.quote_table(connection) for column in columns})
+        sql = f"""
+            SELECT name, quote_ident(current_user) FROM unnest(CAST(ARRAY[{placeholders(tables)}] AS text[])) AS name
+            WHERE row_security_active(to_regclass(name))
+        """
+        for table, user in execute(connection, sql, *tables).all():
+            raise AccessDeniedError(
+                f"{self.name} is not published: row-level security can hide rows of {table} from the user {user}.",
+                fix=f"Give the relay a user of its own, and run `ALTER ROLE {user} BYPASSRLS` with that user's name.",
+            )
 
     # Markers
 

@@ -55,7 +55,7 @@ def _install(builder: Builder, begin: Begin) -> str:
     for trigger in missing:
         if trigger not in skipped:
             with begin() as connection:
-                _create(connection, naming, trigger, is_listed=trigger.name in existing)
+                _create(builder, connection, trigger, is_listed=trigger.name in existing)
 
     for name in existing - {trigger.name for trigger in wanted}:
         with begin() as connection:
@@ -103,14 +103,15 @@ def _list_tables(missing: Sequence[Trigger]) -> str:
     return ", ".join(sorted({trigger.column.table for trigger in missing}))
 
 
-def _create(connection: Connection, naming: Naming, trigger: Trigger, *, is_listed: bool) -> None:
+def _create(builder: Builder, connection: Connection, trigger: Trigger, *, is_listed: bool) -> None:
     """Create or replace a trigger. Other processes may be doing the same."""
     dialect = dialect_of(connection)
     try:
+        builder.request_check(connection)  # The trigger runs as this user. If it could not do this, writes would fail.
         if dialect is POSTGRES:
             execute(connection, f"SELECT pg_advisory_xact_lock(hashtext('{trigger.name}'))")
         if is_listed or dialect is POSTGRES:
-            triggers.drop_trigger(connection, naming, trigger.name)
+            triggers.drop_trigger(connection, builder.database.naming, trigger.name)
         for statement in trigger.statements:
             execute(connection, statement)
     except DBAPIError as error:
@@ -134,4 +135,4 @@ def _advise(connection: Connection, code: object) -> str:
         user, _, host = account.rpartition("@")
         return f"Run `GRANT TRIGGER, SELECT, INSERT ON {database}.* TO '{user}'@'{host}'`, and migrate again."
 
-    return "Remove that cause, and migrate again as the table's owner."
+    return "Remove that cause. Then migrate as the table's owner, who also needs INSERT on pillarbox_marker."

@@ -163,6 +163,7 @@ class MappedPublication(Publication):
         mapper = self._mapper
         table = self._key_column.table
         path: Path = ()
+        is_collection = False
         option: Any = Load(self._entity)
         for name in lookup.split("."):
             relationship = mapper.relationships.get(name)
@@ -189,7 +190,10 @@ class MappedPublication(Publication):
                 option = None
 
             mapper = relationship.mapper
-            self.paths += [path, *(path + each for each in self._join_hierarchy(mapper, table))]
+            is_collection = is_collection or bool(relationship.uselist)
+            self.watch(
+                [path, *(path + each for each in self._join_hierarchy(mapper, table))], is_collection=is_collection
+            )
 
     def _join_hierarchy(self, mapper: Mapper[Any], table: Any) -> list[Path]:
         """Return the joins to the other tables of a class with joined inheritance."""
@@ -254,6 +258,13 @@ class MappedPublication(Publication):
         query = select(self._entity).where(getattr(self._entity, self._attribute).in_(keys)).options(*self._options)
         with Session(connection, autoflush=False, join_transaction_mode="rollback_only") as session:
             rows = {getattr(row, self._attribute): row for row in session.scalars(query).unique()}
+            missing = [key for key in keys if key not in rows]
+            if missing and set(self.find_keys(connection, missing)) - rows.keys():  # A new row passes the next try.
+                raise ConfigError(
+                    f"A listener of all sessions hides rows of {self.name}, which would be published as deleted.",
+                    fix="Attach that do_orm_execute listener to your sessionmaker instead of the class Session.",
+                )
+
             event.listen(session, "do_orm_execute", self._record_tables)
             yield rows
 
@@ -280,6 +291,9 @@ class MappedPublication(Publication):
         return returned
 
     def describe_deleted(self, key: Any) -> object:
+        if self._mapper.inherits is not None:  # Only the ledger knows which of the table's keys are this class's.
+            raise LookupError("The key may belong to another class.")
+
         row = self._mapper.class_manager.new_instance()
         inspect(row).dict[self._attribute] = key
         make_transient_to_detached(row)  # Reading any other attribute now raises an error.

@@ -93,6 +93,13 @@ class Publication(ABC):
         self.paths: list[Path] = []
         self.whole_tables: list[KeyColumn] = []
         self.lookups = [each for each in declaration.depends_on if isinstance(each, str)]
+        self._collection_tables: set[str] = set()
+
+    def watch(self, paths: list[Path], *, is_collection: bool) -> None:
+        """Add a declared relation. A single related row is loaded in advance, so it permits no query of its table."""
+        self.paths += paths
+        if is_collection:
+            self._collection_tables |= {join.right.table for path in paths for join in path}
 
     @abstractmethod
     def parse_key(self, text: str) -> Any:
@@ -124,7 +131,7 @@ class Publication(ABC):
     def is_declared(self, lookup: str) -> bool:
         return any(each == lookup or each.startswith(lookup + self.SEPARATOR) for each in self.lookups)
 
-    def walk_relations(self) -> Iterator[tuple[str, Any, Relation]]:
+    def walk_relations(self, followed: Collection[str] = ()) -> Iterator[tuple[str, Any, Relation]]:
         """Yield each possible entry of ``depends_on``, shortest first, with its last model and relation."""
         owners = [("", self.declaration.model)]
         seen = {self.declaration.model}
@@ -134,23 +141,22 @@ class Publication(ABC):
                 yield lookup, owner, relation
 
                 is_near = lookup.count(self.SEPARATOR) < _MAX_SUGGESTED_DEPTH
-                if self.is_declared(lookup) or (is_near and relation.model not in seen):
+                if self.is_declared(lookup) or lookup in followed or (is_near and relation.model not in seen):
                     seen.add(relation.model)
                     owners.append((lookup + self.SEPARATOR, relation.model))
 
     def refuse_undeclared(self, tables: Collection[str], lookups: Iterable[str] = ()) -> None:
-        """Raise PB-211 if ``to_event`` has read a table that no trigger watches, or followed these relations."""
-        watched = {join.right.table for path in self.paths for join in path}
-        undeclared = set(tables) - watched - {column.table for column in self.whole_tables}
+        """Raise PB-211 if ``to_event`` has queried an undeclared table, or followed these relations."""
+        undeclared = set(tables) - self._collection_tables - {column.table for column in self.whole_tables}
         missing = list(lookups)
         if not undeclared and not missing:
             return
 
-        for lookup, _, relation in self.walk_relations():
+        for lookup, _, relation in self.walk_relations(missing):
             if lookup in missing:
                 undeclared -= relation.tables
         for lookup, _, relation in self.walk_relations():
-            if relation.tables & undeclared:
+            if relation.tables & undeclared and not self.is_declared(lookup):
                 undeclared -= relation.tables
                 missing.append(lookup)
 

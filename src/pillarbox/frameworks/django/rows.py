@@ -215,6 +215,7 @@ class _ModelPublication(Publication):
     def _declare(self, lookup: str) -> None:
         model = self._model
         path: Path = ()
+        is_collection = False
         for name in lookup.split("__"):
             fields = _find_relations(model)
             if name not in fields:
@@ -225,7 +226,8 @@ class _ModelPublication(Publication):
 
             path += self._join(_list_steps(model, fields[name]))
             model = fields[name].related_model
-            self.paths += [path, *(path + each for each in self._join_parents(model))]
+            is_collection = is_collection or fields[name].one_to_many or fields[name].many_to_many
+            self.watch([path, *(path + each for each in self._join_parents(model))], is_collection=is_collection)
 
     def _join_parents(self, model: Any) -> list[Path]:
         meta = model._meta.concrete_model._meta
@@ -240,13 +242,15 @@ class _ModelPublication(Publication):
                 (left_name, right_name), *_ = step.join_field.get_joining_columns()
                 left = next(field for field in step.from_opts.concrete_fields if field.column == left_name)
                 right = next(field for field in step.to_opts.concrete_fields if field.column == right_name)
+            if _is_uuid(left) != _is_uuid(right):  # A generic relation's text has hyphens, which only PostgreSQL keeps.
+                raise self.declaration.refuse(
+                    f"Make both {left} and {right} a UUIDField, or declare the model instead."
+                )
             joins.append(Join(self._describe_column(left), self._describe_column(right)))
         return tuple(joins)
 
     def _describe_column(self, field: Any) -> KeyColumn:
-        target = field
-        while target.is_relation:
-            target = target.target_field
+        target = _find_target(field)
         if not isinstance(target, models.IntegerField | models.CharField | models.TextField | models.UUIDField):
             raise self.declaration.refuse(
                 f"The key {field} is a {type(target).__name__}. Use an integer, text or a UUID."
@@ -309,6 +313,15 @@ class _ModelPublication(Publication):
     def list_relations(self, model: Any) -> Iterator[Relation]:
         for name, field in _find_relations(model).items():
             yield Relation(name, field.related_model, {step.to_opts.db_table for step in field.path_infos})
+
+
+def _find_target(field: Any) -> Any:
+    """Return the field that gives a key its type."""
+    return _find_target(field.target_field) if field.is_relation else field
+
+
+def _is_uuid(field: Any) -> bool:
+    return isinstance(_find_target(field), models.UUIDField)
 
 
 def _refuse_read(*_: object, **__: object) -> NoReturn:

@@ -5,16 +5,26 @@ from collections.abc import Callable
 from uuid import UUID, uuid4
 
 import pytest
-from sqlalchemy import CHAR, Date, Enum, String, TypeDecorator, Uuid, func, insert, select, text
+from sqlalchemy import CHAR, Date, Enum, String, TypeDecorator, Uuid, event, func, insert, select, text
 from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, object_session
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, object_session, with_loader_criteria
 
 from pillarbox import Event, Pillarbox, PillarboxError
 from pillarbox.db.markers import Lane
 from pillarbox.testing import OutboxRecorder
 from services.waiting import wait_until
 from tests.support.databases.migrations import on_databases
-from tests.support.outbox.catalog import ROUTES, Book, Catalog, Product, Review, create_builder, create_tables, to_event
+from tests.support.outbox.catalog import (
+    DEPENDS_ON,
+    ROUTES,
+    Book,
+    Catalog,
+    Product,
+    Review,
+    create_builder,
+    create_tables,
+    to_event,
+)
 from tests.support.outbox.shop import open_async_engine, open_engine
 
 SERVERS = ("postgres", "mysql", "mysql57", "mariadb")
@@ -162,6 +172,64 @@ def test_an_engine_in_autocommit_mode_loses_no_marker(catalog: Catalog) -> None:
     engine.dispose()
 
 
+@on_databases("sqlite")
+def test_a_published_subclass_deletes_no_row_of_another_class(catalog: Catalog) -> None:
+    box = Pillarbox(catalog.engine, broker="database", routes=ROUTES)
+    box.publish(Book, to_event, depends_on=DEPENDS_ON)
+    box.install()
+    builder = create_builder(box, catalog.engine)
+    for statements in (
+        ["UPDATE products SET name = 'not a book'"],
+        ["INSERT INTO products (id, kind, name) VALUES (3, 'book', '')", "INSERT INTO books VALUES (3, 9)"],
+        ["DELETE FROM books", "DELETE FROM products WHERE id = 3"],
+    ):
+        catalog.execute(*statements)
+        builder.build_all()
+    assert [(key, kind) for key, kind, _ in catalog.events()[2:]] == [("3", "changed"), ("3", "deleted")]
+
+
+@on_databases("sqlite")
+def test_rows_that_a_filter_of_all_sessions_hides_are_not_deleted(catalog: Catalog) -> None:
+    def filter_by_tenant(state) -> None:
+        state.statement = state.statement.options(with_loader_criteria(Product, Product.id == 1, include_aliases=True))
+
+    catalog.execute("UPDATE products SET name = 'new'")
+    event.listen(Session, "do_orm_execute", filter_by_tenant)
+    try:
+        catalog.builder.build_all()
+    finally:
+        event.remove(Session, "do_orm_execute", filter_by_tenant)
+
+    assert {key: row["name"] for key, row in catalog.copy().items()} == {"1": "new", "2": "desk"}
+    assert "sessionmaker" in catalog.builder.last_failure[1].fix
+    catalog.assert_exact()
+
+
+@on_databases("postgres")
+@pytest.mark.parametrize("table", ["products", "tags"])
+def test_rows_that_row_level_security_hides_are_not_deleted(catalog: Catalog, table: str) -> None:
+    user = f"relay_{uuid4().hex[:8]}"
+    catalog.execute(
+        f"CREATE USER {user} PASSWORD 'x'",
+        f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {user}",
+        f"GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO {user}",
+        f"ALTER TABLE {table} ENABLE ROW LEVEL SECURITY",
+        "UPDATE products SET name = 'new'",
+    )
+    engine = open_engine(catalog.engine.url.set(username=user, password="x").render_as_string(hide_password=False))
+    try:
+        builder = create_builder(catalog.box, engine)
+        with pytest.raises(PillarboxError, match=f"PB-008.*{table}") as refusal:
+            builder.build_all()
+
+        catalog.execute(refusal.value.fix.split("`")[1])
+        builder.build_all()
+        assert catalog.copy() == catalog.rows()
+    finally:
+        engine.dispose()
+        catalog.execute(f"DROP OWNED BY {user}", f"DROP USER {user}")
+
+
 class Guid(TypeDecorator):
     impl = CHAR(32)
     cache_ok = True
@@ -206,9 +274,22 @@ def test_each_key_type_works_and_a_deletion_keeps_other_columns(
 
     with recorder.listening(), engine.begin() as connection:
         connection.execute(text("DELETE FROM items"))
-    event = recorder.one("deleted")
-    assert (event.payload, event.key) == ("A-1", f"items:{key}")
+    deletion = recorder.one("deleted")
+    assert (deletion.payload, deletion.key) == ("A-1", f"items:{key}")
     item_class.metadata.drop_all(engine)
+    engine.dispose()
+
+
+@on_databases("postgres")
+def test_a_padded_key_is_not_taken_for_a_deleted_row(database_url: str) -> None:
+    engine, box, item_class = declare(database_url, CHAR(8))
+    item_class.metadata.create_all(engine)
+    builder = create_builder(box, engine)
+    builder.build_all()
+    with Session(engine) as session, session.begin():
+        session.add(item_class(id="short", public_id="A-1"))
+    builder.build_all()
+    assert builder.counts == {"changed": 1, "compared": 0}
     engine.dispose()
 
 

@@ -10,7 +10,7 @@ from alembic.operations import Operations
 from sqlalchemy import MetaData, String, create_engine, text
 
 from pillarbox import PillarboxError, tables
-from pillarbox.core.rows.installation import require_triggers
+from pillarbox.core.rows.installation import install_triggers, require_triggers
 from pillarbox.db.naming import PLAIN
 from pillarbox.db.triggers import drop_triggers, list_triggers
 from pillarbox.ops.doctor.report import Verdict
@@ -18,7 +18,7 @@ from pillarbox.ops.doctor.runner import examine
 from pillarbox.support.config import Config
 from services.waiting import wait_until
 from tests.support.databases.migrations import on_databases
-from tests.support.outbox.catalog import Catalog, create_builder
+from tests.support.outbox.catalog import Base, Catalog, create_builder
 
 SERVERS = ("postgres", "mysql", "mysql57", "mariadb")
 
@@ -130,6 +130,49 @@ def test_a_writer_needs_no_privilege_and_a_reader_of_the_tables_finds_the_trigge
     finally:
         writer.dispose()
         catalog.execute(*[f"DROP OWNED BY {user}"] * is_postgres, f"DROP USER {user}")
+
+
+@on_databases("postgres", "mariadb")
+def test_a_user_who_cannot_insert_markers_leaves_no_trigger_that_fails_writes(catalog: Catalog) -> None:
+    user = f"migrator_{uuid4().hex[:8]}"
+    is_postgres = catalog.engine.name == "postgresql"
+    with catalog.engine.begin() as connection:
+        drop_triggers(connection, PLAIN)
+    catalog.execute(f"CREATE USER {user} {'PASSWORD' if is_postgres else 'IDENTIFIED BY'} 'x'")
+    migrator = create_engine(catalog.engine.url.set(username=user, password="x"))
+    try:
+        if is_postgres:
+            owned = [f"ALTER TABLE {table} OWNER TO {user}" for table in Base.metadata.tables]
+            catalog.execute(f"GRANT CREATE ON SCHEMA public TO {user}", *owned)
+        else:
+            catalog.execute(f"GRANT SELECT, TRIGGER ON {catalog.engine.url.database}.* TO {user}")
+            catalog.execute(f"GRANT SUPER ON *.* TO {user}")  # The server may have a binary log.
+
+        with pytest.raises(Exception, match="pillarbox_marker") as refusal:
+            install_triggers([create_builder(catalog.box, migrator)])
+        catalog.execute("UPDATE products SET name = 'x'")
+        assert refusal.value.code == "PB-210"
+    finally:
+        migrator.dispose()
+        catalog.execute(*[f"DROP OWNED BY {user} CASCADE"] * is_postgres, f"DROP USER {user}")
+
+
+@on_databases("postgres")
+def test_a_trigger_on_a_table_of_the_same_name_in_another_schema_does_not_count(catalog: Catalog) -> None:
+    catalog.execute(
+        "CREATE SCHEMA other",
+        "ALTER TABLE reviews SET SCHEMA other",
+        "CREATE TABLE reviews (LIKE other.reviews, PRIMARY KEY (id)) PARTITION BY HASH (id)",
+        "CREATE TABLE all_reviews PARTITION OF reviews FOR VALUES WITH (MODULUS 1, REMAINDER 0)",
+    )
+    with pytest.raises(PillarboxError, match=r"PB-210.*reviews"):
+        require_triggers(catalog.builder)
+
+    catalog.box.install()
+    require_triggers(catalog.builder)
+    catalog.assert_exact()
+    catalog.execute("INSERT INTO all_reviews VALUES (1, 2, 3)")
+    catalog.assert_exact()
 
 
 @on_databases("mysql", "mariadb")
