@@ -1,6 +1,8 @@
 """The recipes for dead letters, middleware, effects, Flask and periodic events work with a real consumer."""
 
+import sqlite3
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -58,6 +60,21 @@ with box.running():
 assert reports == [{"id": refused, "type": "order.created", "error": "PermissionError: The account is closed."}]
 """
     run_after_page("reference/failures.md", script, tmp_path)
+
+
+def test_the_scaling_example_fills_the_outbox_for_the_stock_consumer(tmp_path: Path) -> None:
+    _, stock = next(iter(blocks(DOCS / "guides" / "consumers.md")))
+    fill = dict(blocks(DOCS / "operations" / "scaling.md"))["file: fill.py"]
+    (tmp_path / "stock.py").write_text(stock)
+    (tmp_path / "fill.py").write_text(fill.replace("20_001", "501"))
+    with closing(sqlite3.connect(tmp_path / "stock.db")) as database:
+        database.executescript("CREATE TABLE stock (item, free); INSERT INTO stock VALUES ('tea', 500);")
+
+        run_python(tmp_path, "-m", "pillarbox", "--app", "stock:box", "init")
+        run_python(tmp_path, "fill.py")
+        run_python(tmp_path, "-m", "pillarbox", "--app", "stock:box", "run", "--until-empty")
+
+        assert database.execute("SELECT free FROM stock").fetchall() == [(0,)]
 
 
 def test_the_request_id_and_the_tenant_follow_an_event_and_its_follow_up_event(tmp_path: Path) -> None:
