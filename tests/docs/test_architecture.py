@@ -1,19 +1,25 @@
-"""`ARCHITECTURE.md` names only files, functions and tests that exist."""
+"""`ARCHITECTURE.md` and the pages about the code name only files, functions and tests that exist."""
 
 import re
+from pathlib import Path
 
 import pytest
 
 from tests.support.paths import ROOT
 
 PACKAGE = ROOT / "src" / "pillarbox"
-PAGE = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
-READING_LIST = PAGE.split("\n## ")[1]
-GUARANTEES = {section.partition("\n")[0]: section for section in READING_LIST.split("\n### ")[1:]}
+INTERNALS = ROOT / "docs" / "internals"
+PAGES = [
+    ROOT / "ARCHITECTURE.md",
+    *(INTERNALS / f"{name}.md" for name in ("reading-list", "relay", "consumer", "processes", "tools")),
+]
+READING_LIST = (INTERNALS / "reading-list.md").read_text(encoding="utf-8").partition("\n## Untrusted input")[0]
+GUARANTEES = {section.partition("\n")[0]: section for section in READING_LIST.split("\n## ")[1:]}
 
 
-def test_every_named_file_exists() -> None:
-    paths = set(re.findall(r"`(\w+/[\w/]+\.(?:py|md))(?:::\w+)?`", PAGE))
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+def test_every_named_file_exists(page: Path) -> None:
+    paths = set(re.findall(r"`(\w+/[\w/]+\.(?:py|md))(?:::\w+)?`", page.read_text(encoding="utf-8")))
     assert paths
     assert [path for path in sorted(paths) if not (PACKAGE / path).exists() and not (ROOT / path).exists()] == []
 

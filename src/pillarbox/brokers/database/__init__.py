@@ -1,4 +1,10 @@
-"""The database broker: topics and consumer groups in the ``pillarbox_broker_*`` tables."""
+"""The database broker: topics and consumer groups in the ``pillarbox_broker_*`` tables.
+
+The relay copies each event into a topic. Consumers that read the outbox would need the relay's handling of late commits
+and scheduled events, and could not use a separate database. A consumer stores one offset per partition, because a row
+per message would multiply the writes and the work of vacuum. After a crash, the inbox skips the events of the last
+second, whose offsets were not stored yet.
+"""
 
 from pillarbox.brokers.registry import BrokerAdapter
 

@@ -7,6 +7,9 @@
 The child imports nothing of the application. It reads the client's settings from its standard input, because they
 contain secrets. ``multiprocessing`` is not an option: it would import the application's main module, or fork a process
 that has threads.
+
+A consumer client for each group would avoid the crash, but its logins are too slow on a shared cluster. The child runs
+the whole query, so that no call can block gevent's greenlets or outlast the deadline.
 """
 
 from __future__ import annotations

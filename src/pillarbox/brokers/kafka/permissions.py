@@ -2,6 +2,9 @@
 
 The client reports a denial only some time after subscribing, and never reports that it has ended. So a consumer that
 is denied closes its client, and this check keeps it from seeming ready with each new one.
+
+Unlike other requests about groups, this one runs in the consumer's process, because a child would slow down each start.
+The remaining risk is that librdkafka crashes if a connection drops during the request (``child_process.py``).
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """The form in which the outbox stores the options of a Celery task's message, and the definition of its queue.
 
 Both use Kombu's JSON, which keeps the types of values such as dates, UUIDs and bytes.
+
+All options but the relay's are stored, because a list of known ones would drop those of other transports, such as SQS.
+A queue that the application does not define is stored too, because ``worker_direct`` needs that. The relay does not
+shorten a task's TTL: the worker enforces ``expires`` and logs it, while RabbitMQ would drop the task silently.
 """
 
 from __future__ import annotations

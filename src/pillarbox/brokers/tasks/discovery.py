@@ -1,4 +1,7 @@
-"""Finds the Celery applications and Dramatiq brokers that the setting ``tasks`` names."""
+"""Finds the Celery applications and Dramatiq brokers that the setting ``tasks`` names.
+
+A setting is needed because Celery's list of applications is private, and its ``current_app`` depends on the thread.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""State in the inbox's audit log which records a pruner deletes, and read from it how far they may be missing."""
+"""State in the inbox's audit log which records a pruner deletes, and read from it how far they may be missing.
+
+Every release has written these entries, while a separate marker would know nothing about earlier prunes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Lets ``delay`` take ``task.delay``, ``task.apply_async`` or ``app.send_task``, or a test's mock of one of them."""
+"""Lets ``delay`` take ``task.delay``, ``task.apply_async`` or ``app.send_task``, or a test's mock of one of them.
+
+``delay`` calls that method itself, so a mock gets its usual call. Converting the call to a signature would change the
+message: a signature uses a local task's queue and class where ``send_task`` does not.
+"""
 
 from __future__ import annotations
 

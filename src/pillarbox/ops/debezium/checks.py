@@ -126,6 +126,9 @@ def should_restart(status: ConnectorStatus) -> bool:
 
     A restart must not override an operator, or hide another problem. For example, it would replace a lost replication
     slot. Without an offset, it would take a snapshot, which can block all writes on the server.
+
+    Debezium 3.6 retries no error of MySQL (``internal.custom.retriable.exception`` covers only short outages), and
+    Kafka Connect restarts no task. So ``confirm`` does it once in each run, and its schedule limits the rate.
     """
     if status.state is None or status.state.connector in ("PAUSED", "STOPPED"):
         return False

@@ -1,4 +1,9 @@
-"""Debezium on MySQL and MariaDB: the connector's settings, the server's prerequisites, and the binary log's state."""
+"""Debezium on MySQL and MariaDB: the connector's settings, the server's prerequisites, and the binary log's state.
+
+The snapshot keeps its global lock by default. MySQL logs a transaction before it becomes visible, so without a lock, an
+event can be before the connector's file position and still be missing from the snapshot. No lock is safe only at READ
+COMMITTED, and if the connector starts from ``gtid_executed``, which contains only visible transactions.
+"""
 
 from __future__ import annotations
 

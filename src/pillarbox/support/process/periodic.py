@@ -1,4 +1,8 @@
-"""Threads that repeat a task. An unexpected exception ends one round of the task, and never the thread."""
+"""Threads that repeat a task. An unexpected exception ends one round of the task, and never the thread.
+
+Stopping the process would interrupt running handlers for an error that may not recur. If a guarantee depends on a
+thread that keeps failing, the consumer is not ready. Pruning, crash detection and notifications only log.
+"""
 
 from __future__ import annotations
 

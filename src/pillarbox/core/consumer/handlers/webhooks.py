@@ -1,4 +1,9 @@
-"""The requests of `Consumer.send_webhooks`, signed according to Standard Webhooks. Needs the ``webhooks`` extra."""
+"""The requests of `Consumer.send_webhooks`, signed according to Standard Webhooks. Needs the ``webhooks`` extra.
+
+A handler sends them, and not the relay, because a consumer already has retries, order and fairness. In exchange, a long
+outage creates dead letters. Private addresses are allowed: only the application's code names a URL, and many receivers
+are internal. With ``https://``, the certificate check defeats DNS rebinding.
+"""
 
 from __future__ import annotations
 
