@@ -21,9 +21,7 @@ from pillarbox.guards.watch_django import is_atomic
 _ALIAS_ATTRIBUTE: Final = "pillarbox_commits_on"  # Of `Model._state`: the database on which save() commits by itself.
 
 # A receiver may call a task outside a transaction, and a task that runs at once has its own transactions.
-# It may also write a model with `PublishesChanges`, whose event commits with that write.
 _INDEPENDENT_MODULES: Final = (
-    "pillarbox.frameworks.django.change_events",
     "pillarbox.frameworks.django.celery",
     "pillarbox.frameworks.django.task_backend",
     "celery.app.trace",
