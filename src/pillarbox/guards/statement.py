@@ -29,6 +29,7 @@ _READ: Final = re.compile(
 _CHANGES_ROWS: Final = re.compile(r"(?:insert|update|delete|replace|load)\b")
 _OWN_TABLE: Final = re.compile(r"pillarbox_(?:(inbox_event)|(?!inbox_)\w{0,30}(?:event|ready|parked)\b)")
 _FUNCTION_CALL: Final = re.compile(r"(?<![\w$])([\w$]++)[`\"]?\s*+\(")
+_SELECTS_INTO: Final = re.compile(r"\binto\b")  # On PostgreSQL, that creates a table.
 _USES_LAST_RESULT: Final = re.compile(r"\b(?:found_rows|row_count)\s*+\(|^show\s++(?:warnings|errors)")
 
 _EXPLICIT_END: Final = (
@@ -44,6 +45,7 @@ _IMPLICIT_COMMIT: Final = (
 )
 _ENDS: Final = re.compile(rf"(?:{_EXPLICIT_END})\b")
 _ENDS_ON_MYSQL: Final = re.compile(rf"(?:{_EXPLICIT_END}|{_IMPLICIT_COMMIT})\b")
+_HAS_BODY: Final = re.compile(r"\bbegin\s++atomic\b")
 _SAVEPOINT: Final = re.compile(
     r"(?:(savepoint|release)|(rollback)(?:\s++(?:work|transaction))?\s++to)\s++(?:savepoint\s++)?[`\"]?([^\s`\";]++)"
 )
@@ -53,6 +55,7 @@ _SETS_STATE: Final = re.compile(
     r"|create\s+(?:local\s+|global\s+)?temp(?:orary)?|declare(?=.*\bwith\s+hold\b)|pragma(?=.*=))\b",
     re.DOTALL,
 )
+_BLOCK_SEPARATOR: Final = re.compile(r";|\b(?:begin|then|else|loop)\b")
 _SETS_VARIABLE: Final = re.compile(r"@\w+\s*:=|into\s+@")
 _TAKES_LOCK: Final = re.compile(r"(?:advisory_lock(?:_shared)?|get_lock)\s*\(")
 _BRACKET_OR_COMMA: Final = re.compile(r"set_config\s*+\(|[(),]")
@@ -120,7 +123,7 @@ _cache: Final[dict[tuple[int, str], Statement]] = {}  # The key is a hash, becau
 
 
 def read_statement(sql: object, vendor: str, parameters: Any = None) -> Statement:
-    """Read a statement. Drivers also take bytes, and objects such as psycopg's `Composed`, which count as writes.
+    """Read a statement. Anything but a string counts as a write.
 
     >>> [read_statement(sql, "mysql").ends_transaction for sql in ("/* why */ TRUNCATE t", "ROLLBACK TO s")]
     [True, False]
@@ -151,8 +154,15 @@ def _read(text: str, vendor: str, parameters: Any) -> Statement:
         code = pattern.sub(lambda quoted: quoted[0] if quoted[0] in _BOOLEANS else " ", text)
 
     parts = [stripped for part in code.split(";") if (stripped := part.lstrip("( \t\r\n"))] or [""]
-    commits_later = any(part.startswith("commit") for part in parts[1:])
+    # On PostgreSQL, END means COMMIT, except after the body of a function.
+    commits = ("commit", "end") if vendor == "postgresql" and not _HAS_BODY.search(code) else ("commit",)
+    commits_later = any(part.startswith(commits) for part in parts[1:])
     effect = _find_effect(text, parts)
+    state_parts = parts
+    if vendor == "postgresql" and any(part.startswith("do") for part in parts):  # It runs the text between its $$.
+        body = _STANDARD_TEXT.sub(" ", text.replace("$", " "))
+        code, state_parts = text, [part.lstrip() for part in _BLOCK_SEPARATOR.split(body)]
+
     savepoint = _SAVEPOINT.match(text)
     return Statement(
         words,
@@ -161,7 +171,7 @@ def _read(text: str, vendor: str, parameters: Any) -> Statement:
         changes_rows=any(map(_CHANGES_ROWS.match, parts)),
         ends_transaction=commits_later or bool((_ENDS_ON_MYSQL if vendor == "mysql" else _ENDS).match(parts[0])),
         savepoint=(savepoint[1] or savepoint[2], savepoint[3]) if savepoint else None,
-        state=max(_list_states(code, parts, vendor, parameters), default=State.NONE),
+        state=max(_list_states(code, state_parts, vendor, parameters), default=State.NONE),
         takes_lock="_lock" in code and bool(_TAKES_LOCK.search(code)),
         needs_last_result=vendor == "mysql"
         and bool(_USES_LAST_RESULT.search(code) or (effect == "none" and "sql_calc_found_rows" in code)),
@@ -177,7 +187,8 @@ def _find_effect(text: str, parts: list[str]) -> Effect:
         return "record" if own_table[1] else "event"
 
     calls_function = not _BUILT_IN.issuperset(_FUNCTION_CALL.findall(text))
-    return "unknown" if calls_function or len(parts) > 1 or reads[0]["unknown"] else "none"
+    may_write = calls_function or len(parts) > 1 or reads[0]["unknown"] or _SELECTS_INTO.search(text)
+    return "unknown" if may_write else "none"
 
 
 def _list_states(code: str, parts: list[str], vendor: str, parameters: Any) -> Iterator[State]:

@@ -119,7 +119,7 @@ def watch_connection(connection: Any, **_: Any) -> None:
 
 def _run_statement(execute: Any, sql: Any, parameters: Any, many: bool, context: Any) -> Any:
     watched = watch(context["connection"])
-    statement = read_statement(sql, watched.vendor, parameters)
+    statement = read_statement(_as_text(sql, watched), watched.vendor, parameters)
     if watched.vendor == "mysql" and "cursorclass" in watched.connection.settings_dict["OPTIONS"]:
         statement = statement._replace(is_streamed=True)
 
@@ -136,6 +136,14 @@ def _run_statement(execute: Any, sql: Any, parameters: Any, many: bool, context:
         raise
 
     return result
+
+
+def _as_text(sql: Any, watched: WatchedConnection) -> object:
+    """Django's cursors also take bytes, and the objects of psycopg's module ``sql``."""
+    if hasattr(sql, "as_string"):
+        with watched.wrapping_errors(""):
+            return sql.as_string(watched.driver)
+    return sql.decode(errors="replace") if isinstance(sql, bytes) else sql
 
 
 def _commit(db: Any, commit: Callable[[], None]) -> None:

@@ -136,6 +136,20 @@ with connection.cursor() as cursor:
     assert (cursor.fetchone()[0] or None, Order.objects.count()) == (None, 1)
 """
 
+SET_WITHOUT_A_STRING = """
+from django.db.backends.postgresql.psycopg_any import sql
+
+for statement in (
+    sql.SQL("SET app.tenant = {}").format(sql.Literal("acme")),
+    sql.SQL("SELECT set_config('app.tenant', {}, false)").format(sql.Literal("acme")),
+    b"SELECT set_config('app.tenant', 'acme', false)",
+):
+    assert find_error(lambda: connection.cursor().execute(statement)) is None
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT current_setting('app.tenant', true)")
+        assert not cursor.fetchone()[0], statement
+"""
+
 CALLPROC_ON_SECOND_ALIAS = """
 connection.cursor().execute("CREATE FUNCTION clear() RETURNS void AS 'DELETE FROM shop_order' LANGUAGE sql")
 connection.cursor().execute("CREATE FUNCTION one() RETURNS int AS 'SELECT 1' LANGUAGE sql STABLE")
@@ -152,6 +166,13 @@ def test_a_tasks_plain_set_is_refused_behind_a_pooler(postgres_url: str, tmp_pat
     with own_pgbouncer(postgres_url) as url:
         project.settings["DATABASES"]["default"] = database(url)
         run_script(project, ONCE_SCRIPT + SET_BEHIND_POOLER)
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+def test_a_setting_in_composed_sql_does_not_outlast_its_task(postgres_url: str, driver: str, tmp_path: Path) -> None:
+    project = Project(tmp_path, postgres_url, driver)
+    project.migrate()
+    run_script(project, ONCE_SCRIPT + SET_WITHOUT_A_STRING)
 
 
 def test_callproc_cannot_write_on_a_second_connection(postgres_url: str, tmp_path: Path) -> None:

@@ -68,13 +68,17 @@ def check_statement(watched: WatchedConnection, statement: Statement) -> After |
     if watched.vendor == "sqlite" or (statement.needs_last_result and statement.effect not in WRITES):
         return None
 
+    if statement.command == "unlock":  # MySQL commits if tables are locked.
+        check_commit(watched)
+
     begins = statement.command in ("begin", "start")
     if statement.ends_transaction or begins:
         if statement.command != "rollback":
             check_commit(watched)
         notes.pop(_WATCH, None)
         notes[_HAS_BEGUN] = begins
-        return None
+        if not begins:  # A write can follow BEGIN in the same string.
+            return None
 
     if watched.is_autocommit() and not (notes.get(_HAS_BEGUN) or watched.is_open()):
         return _begin_own_transaction(watched, statement, scope, action)
@@ -113,7 +117,9 @@ def _is_refused_in_advance(watched: WatchedConnection, statement: Statement) -> 
         schema, _, name = "".join(statement.words[1:2]).replace("`", "").replace('"', "").rpartition(".")
         return not watched.query(_FIND_READING_PROCEDURE.format(schema=schema, name=name))
 
-    return (is_write and statement.ends_transaction) or (watched.vendor == "mysql" and statement.changes_rows)
+    # MariaDB's BEGIN NOT ATOMIC runs a block, which can commit like a procedure.
+    can_commit = statement.ends_transaction or (watched.vendor == "mysql" and statement.command == "begin")
+    return (is_write and can_commit) or (watched.vendor == "mysql" and statement.changes_rows)
 
 
 def _check_write(

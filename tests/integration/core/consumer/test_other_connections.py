@@ -119,9 +119,12 @@ def run_on_second_connection(service: Service, *statements: str, **options: Any)
         f"LOCK {TABLE} IN ROW EXCLUSIVE MODE; {INSERT}",
         f"CREATE TEMP TABLE staging (n int) ON COMMIT DROP; {INSERT}",
         f"{INSERT}; COMMIT",
+        f"{INSERT}; END",
+        f"BEGIN; {INSERT}; END",
         f"DO $$ BEGIN {INSERT}; END $$",
+        "SELECT 1 AS n INTO second_copy",
     ],
-    ids=["select", "explain", "lock", "temporary", "commit", "do"],
+    ids=["select", "explain", "lock", "temporary", "commit", "end", "begin", "do", "into"],
 )
 def test_write_behind_a_harmless_keyword_is_refused(service: Service, statement: str, options: Any) -> None:
     assert (run_on_second_connection(service, statement, **options), service.harness.notes()) == (["PB-064"], [])
@@ -173,6 +176,38 @@ def test_write_that_would_wait_for_the_handlers_lock_is_refused(service: Service
 def test_commit_in_plain_sql_is_checked_too(service: Service) -> None:
     with writing_function(service.harness.database) as call:
         codes = run_on_second_connection(service, "BEGIN", call, "COMMIT", isolation_level="AUTOCOMMIT")
+    assert (codes, service.harness.notes()) == (["PB-064"], [])
+
+
+@on_postgres
+@on_each_mode
+def test_write_in_the_same_string_as_begin_is_refused(service: Service, options: Any) -> None:
+    with writing_function(service.harness.database) as call:
+        codes = run_on_second_connection(service, f"BEGIN; {call}", "COMMIT", **options)
+    assert (codes, service.harness.notes()) == (["PB-064"], [])
+
+
+@on_postgres
+def test_the_check_lets_a_transaction_in_plain_sql_choose_its_isolation_level(service: Service) -> None:
+    statements = "BEGIN", "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ", "SELECT abs(1)", "COMMIT"
+    assert run_on_second_connection(service, *statements, isolation_level="AUTOCOMMIT") == []
+
+
+@on_mysql
+def test_unlock_tables_does_not_commit_a_hidden_write(service: Service) -> None:
+    def work(session: Session, event: Received[Thing]) -> None:
+        with create_engine(service.engine.url, poolclass=NullPool).begin() as second:  # A pool would keep the lock.
+            for statement in (f"LOCK TABLES {TABLE} WRITE", call, "UNLOCK TABLES"):
+                second.exec_driver_sql(statement)
+
+    with writing_function(service.harness.database) as call:
+        consumer = service.consume(service.consumer(work))
+    assert (list_codes(service, consumer), service.harness.notes()) == (["PB-064"], [])
+
+
+@pytest.mark.parametrize("driver", ["mariadb+pymysql"], indirect=True)
+def test_write_in_an_anonymous_block_is_refused(service: Service) -> None:
+    codes = run_on_second_connection(service, f"BEGIN NOT ATOMIC {INSERT}; END", isolation_level="AUTOCOMMIT")
     assert (codes, service.harness.notes()) == (["PB-064"], [])
 
 
