@@ -74,8 +74,10 @@ def connection_of(target: Target, bind: Engine | None, api: ApiClass) -> Connect
 
 
 def _get_session_connection(session: Session, bind: Engine | None, api: ApiClass) -> Connection:
-    track_session(session)
+    has_one_engine = not track_session(session)
     try:
+        if has_one_engine and bind is None:
+            return session.connection()
         return session.connection(bind_arguments=_choose_bind(session, bind, api))
     except (PendingRollbackError, UnboundExecutionError):
         raise

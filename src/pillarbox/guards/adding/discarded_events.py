@@ -99,7 +99,8 @@ class _SessionWork:
     observer: lost_events.LossObserver | None = None
 
     def __del__(self) -> None:
-        self.report_after_collection()
+        if self.events:
+            self.report_after_collection()
 
     @property
     def has_written(self) -> bool:
@@ -296,8 +297,7 @@ def _after_begin(session: Session, transaction: SessionTransaction, connection: 
 
 # These run before the application's listeners, which can raise an exception or begin the next transaction.
 @event.listens_for(Session, "before_commit", insert=True)
-@event.listens_for(Session, "after_commit", insert=True)  # At "before_commit", a savepoint may still be open.
-def _on_commit(session: Session) -> None:
+def _before_commit(session: Session) -> None:
     work = _find_work(session)
     if work is not None and not _is_ending_savepoint(session, work):
         work.was_ended_explicitly = True
@@ -307,6 +307,7 @@ def _on_commit(session: Session) -> None:
 def _after_commit(session: Session) -> None:
     work = _find_work(session)
     if work is not None and not _is_ending_savepoint(session, work):
+        work.was_ended_explicitly = True  # At "before_commit", a savepoint may still have been open.
         vars(session)[_COMMITTED_KEY] = True
 
 
@@ -332,7 +333,9 @@ def _after_transaction_end(session: Session, transaction: SessionTransaction) ->
         del work.savepoints[-1:]
     elif transaction.parent is None:
         del vars(session)[_WORK_KEY]
-        if work.events:
+        if work.was_ended_explicitly:
+            work.events.clear()
+        elif work.events:
             work.report_after_close()
 
 
@@ -342,5 +345,5 @@ def _is_ending_savepoint(session: Session, work: _SessionWork) -> bool:
     ``in_nested_transaction()`` cannot tell. Many test suites begin a new savepoint whenever one ends, even while the
     whole transaction is ending. SQLAlchemy then reports that savepoint as open in all later transactions.
     """
-    transaction = session.get_transaction()
-    return bool(work.savepoints) and transaction is not None and transaction.is_active
+    transaction = session.get_transaction() if work.savepoints else None
+    return transaction is not None and transaction.is_active

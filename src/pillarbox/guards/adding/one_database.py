@@ -83,11 +83,15 @@ def _after_session_begin(session: Session, transaction: SessionTransaction, conn
         track_session(session, just_begun=connection)
 
 
-def track_session(session: Session, just_begun: Connection | None = None) -> None:
-    """Watch all connections of the session's transaction, which may have begun before this module was imported."""
-    transaction = session.get_transaction()
-    if transaction is None or not (overrides_get_bind(session) or get_session_binds(session)):
-        return
+def track_session(session: Session, just_begun: Connection | None = None) -> bool:
+    """Watch all connections of the session's transaction, which may have begun before this module was imported.
+
+    Return False if that is unnecessary, because the session always chooses the same engine.
+    """
+    if not (overrides_get_bind(session) or get_session_binds(session)):
+        return False
+    if (transaction := session.get_transaction()) is None:
+        return True
 
     tracked_transaction, _ = session.info.get(_SESSION_KEY, (None, ()))
     if tracked_transaction is not transaction:
@@ -105,6 +109,7 @@ def track_session(session: Session, just_begun: Connection | None = None) -> Non
             watched.history.checks.append(branch.writes.before_statement)
             watched.history.commit_steps.append(partial(_check_before_first_commit, branches))
             watched.watch_results()
+    return True
 
 
 def _check_before_first_commit(branches: list[_Branch], watched: WatchedConnection) -> None:

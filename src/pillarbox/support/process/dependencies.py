@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from functools import wraps
+from typing import ParamSpec, TypeVar
 
 from pillarbox.errors import IncompatibleDependencyError, MissingDependencyError
 from pillarbox.support.text.commands import shell_quote
 
+P = ParamSpec("P")
+T = TypeVar("T")
 
-@contextmanager
-def private_api(library: str, guarantee: str) -> Iterator[None]:
+
+class private_api:  # noqa: N801 - it is used like a function
     """Raise IncompatibleDependencyError (PB-200) if the block or the decorated function finds a name missing.
 
     The block must not call the application's code, whose errors would be blamed on the library. Read an attribute
@@ -20,12 +24,26 @@ def private_api(library: str, guarantee: str) -> Iterator[None]:
         library: The library's name.
         guarantee: What the private name is needed for. It completes the sentence "Pillarbox cannot ...".
     """
-    try:
-        yield
-    except (AttributeError, ImportError, KeyError, TypeError) as error:
-        raise IncompatibleDependencyError(
-            f"Pillarbox cannot {guarantee} with the installed version of {library} ({type(error).__name__}: {error})."
-        ) from error
+
+    def __init__(self, library: str, guarantee: str) -> None:
+        self._problem = f"Pillarbox cannot {guarantee} with the installed version of {library}"
+
+    def __enter__(self) -> None: ...
+
+    def __exit__(self, _error_class: object, error: BaseException | None, _traceback: object) -> None:
+        if isinstance(error, AttributeError | ImportError | KeyError | TypeError):
+            raise IncompatibleDependencyError(f"{self._problem} ({type(error).__name__}: {error}).") from error
+
+    def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
+        @wraps(function)
+        def call(*args: P.args, **kwargs: P.kwargs) -> T:
+            try:
+                return function(*args, **kwargs)
+            except Exception:
+                with self:  # Some of these functions run in each transaction, so only a failure pays for the block.
+                    raise
+
+        return call
 
 
 def importing(framework: str) -> AbstractContextManager[None]:
