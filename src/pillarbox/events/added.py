@@ -7,8 +7,6 @@ which an application's own wrapper of ``add`` may change.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from typing import Final
@@ -20,21 +18,12 @@ from pillarbox.events.event import Event, to_message
 from pillarbox.events.message import Message
 from pillarbox.events.types import find_aggregate, find_destinations
 
-_added: Final = ContextVar[set[int] | None]("pillarbox_added_events", default=None)
-
-
-@contextmanager
-def track_added_events(added: set[int]) -> Iterator[None]:
-    """Collect the hashes of the events that this block adds in ``added``."""
-    token = _added.set(added)
-    try:
-        yield
-    finally:
-        _added.reset(token)
+added_events: Final = ContextVar[set[int] | None]("pillarbox_added_events", default=None)
+"""Collects the hashes of the events that the current call of a handler adds."""
 
 
 def record_added(event: Event[object], message: Message) -> None:
-    added = _added.get()
+    added = added_events.get()
     if added is None:
         return
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from sqlalchemy.orm import Session
 
+from pillarbox.core.consumer.handlers.registry import Handler
 from pillarbox.core.consumer.transactions.handler_sessions import HandlerSessions
 from pillarbox.db.application.database_argument import SessionMaker
 from pillarbox.db.connections.consumer_engine import is_async_database
@@ -23,6 +24,9 @@ class FlaskSessions(HandlerSessions):
         if factory is None and self._db is not None and not is_async_database(configured):
             factory = self._db.session.session_factory
         super().__init__(factory, configured)
+
+    def is_needed(self, handler: Handler) -> bool:
+        return self._db is not None or super().is_needed(handler)
 
     @contextmanager
     def around_call(self, session: Session | None) -> Iterator[None]:

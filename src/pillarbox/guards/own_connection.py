@@ -77,7 +77,7 @@ def _get_session_connection(session: Session, bind: Engine | None, api: ApiClass
     has_one_engine = not track_session(session)
     try:
         if has_one_engine and bind is None:
-            return session.connection()
+            return session.connection(bind_arguments={"bind": session.bind})
         return session.connection(bind_arguments=_choose_bind(session, bind, api))
     except (PendingRollbackError, UnboundExecutionError):
         raise

@@ -207,7 +207,8 @@ class OnceHandler:
             get_connections = partial(get_session_connections, commit.transaction)
             is_pooled = dialect_of(connection).has_server and session_has_opened(commit.transaction, connection)
             try:
-                with guard_task(self._name, connection.engine, get_connections, has_record=bool(ids)), commit.protect():
+                scope = guard_task(self._name, connection.engine, get_connections, has_record=bool(ids))
+                with scope, guard.protect(self._name), commit:
                     yield records.new_ids
 
                 records.finish(connection)

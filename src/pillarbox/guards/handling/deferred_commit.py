@@ -19,8 +19,8 @@ transaction open if it would undo nothing in a request. Any other rollback is re
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context, copy_context
 from functools import partial
 from typing import Any, Final, Self
@@ -34,12 +34,8 @@ from sqlalchemy.util import await_only
 
 from pillarbox.db.application.sessions import not_awaited_error
 from pillarbox.db.drivers.private_sqlalchemy import get_session_listeners
-from pillarbox.guards.handling.scope import running_listeners
-from pillarbox.guards.handling.transaction_guard import (
-    ROLLED_BACK,
-    TransactionGuard,
-    override_attributes,
-)
+from pillarbox.guards.handling.scope import allow_listeners
+from pillarbox.guards.handling.transaction_guard import ROLLED_BACK, TransactionGuard, override_attributes
 from pillarbox.guards.hidden_writes import WritesSince
 from pillarbox.guards.watch_sqlalchemy import watch
 from pillarbox.support.process.exit_errors import EXIT_ERRORS
@@ -56,7 +52,7 @@ _COMMIT_ONCE: Final = (
 
 
 class DeferredCommit:
-    """The commit of one session, for one call of a handler. Use `protect`, and then `end`.
+    """The commit of one session, for one call of a handler. Surround the call inside the guard's block, and then `end`.
 
     Args:
         session: A session that has begun its transaction.
@@ -81,31 +77,32 @@ class DeferredCommit:
         self._commit_context: Context | None = None  # The context variables at the first commit, such as the tenant.
         self._block_error: BaseException | None = None  # The exception that has made a begin() block roll back.
         self._expired_values: dict[InstanceState[Any], dict[str, Any]] = {}
-        self._has_commit_listeners = any(map(self._application_listens_for, ("before_commit", "after_commit")))
+        self._has_commit_listeners = application_listens_for(session, "before_commit", "after_commit")
         self._collections_at_start = self._collections_at_commit = self._find_collections()
 
-    @contextmanager
-    def protect(self) -> Iterator[None]:
-        """Defer the session's commits until the block ends, and then write the changes that are still pending."""
+    def __enter__(self) -> None:
+        """Defer the session's commits until the block ends."""
         # Every way to commit a session ends in its transaction's commit(), even if a subclass overrides the session's.
         # Without autobegin, a session that was rolled back or closed cannot continue in another transaction.
-        with (
-            self._guard.protect(self._handler_name),
+        self._restores = [
             override_attributes(self.transaction, commit=self._commit),
             override_attributes(
                 self.session, begin=self._begin, rollback=self._rollback, close=self._close, autobegin=False
             ),
-        ):
-            try:
-                yield
-            except Exception as error:
-                # A service may wrap SQLAlchemy's errors in its own.
-                causes = [error, error.__cause__ or error.__context__ or error]
+        ]
+
+    def __exit__(self, _error_class: object, error: BaseException | None, _traceback: object) -> None:
+        """Write the changes that are still pending, unless the handler has failed."""
+        try:
+            if error is None:
+                self.write_pending_changes()
+            elif isinstance(error, Exception):
+                causes = [error, error.__cause__ or error.__context__ or error]  # A service may wrap the error.
                 if InvalidRequestError in map(type, causes) and self._block_error not in causes:
                     self._check()  # The error may only say that autobegin is disabled.
-                raise
-
-            self.write_pending_changes()
+        finally:
+            while self._restores:
+                self._restores.pop()()
 
     def write_pending_changes(self) -> None:
         """Run the first half of a commit, unless the handler has committed and has changed nothing since then."""
@@ -127,7 +124,7 @@ class DeferredCommit:
     @property
     def has_later_listeners(self) -> bool:
         """True if `end` would run the application's listeners after a commit."""
-        return any(map(self._application_listens_for, ("after_commit", "after_transaction_end")))
+        return application_listens_for(self.session, "after_commit", "after_transaction_end")
 
     def end(self, *, committed: bool) -> None:
         """Run the listeners that follow the real commit or rollback, and end the session's transaction.
@@ -146,7 +143,8 @@ class DeferredCommit:
 
     def _end(self, committed: bool) -> None:
         session = self.session
-        with running_listeners(), self._around_listeners(session):
+        allow_listeners()
+        with self._around_listeners(session):
             try:
                 if committed:
                     self._run_after_commit_listeners()
@@ -167,7 +165,7 @@ class DeferredCommit:
         self._run_listeners_and_flush()
 
         if self.session.expire_on_commit:
-            if self._application_listens_for("after_commit"):
+            if application_listens_for(self.session, "after_commit"):
                 states = map(instance_state, self.session)
                 self._expired_values = {state: _get_loaded_columns(state) for state in states}
             self.session.expire_all()
@@ -275,9 +273,9 @@ class DeferredCommit:
         else:
             self._check_later_step(
                 "commits more than once, or writes after its commit()",
-                may_change_collection=self._application_listens_for("before_commit"),
+                may_change_collection=application_listens_for(self.session, "before_commit"),
             )
-            if self._application_listens_for("after_commit") and self._needs_commit():
+            if application_listens_for(self.session, "after_commit") and self._needs_commit():
                 self._guard.refuse(
                     "commits more than once, or writes after its commit(), so its session's after_commit listeners"
                     " would see only the final values",
@@ -330,12 +328,13 @@ class DeferredCommit:
         for listener in get_session_listeners(self.session, name):
             listener(self.session, *arguments)
 
-    def _application_listens_for(self, name: str) -> bool:
-        for listener in get_session_listeners(self.session, name):
-            module = str(getattr(listener, "__module__", None))
-            if not module.startswith("pillarbox."):
-                return True
-        return False
+
+def application_listens_for(session: Session, *names: str) -> bool:
+    """Return whether one of these events of the session has a listener that is not Pillarbox's own."""
+    for listener in get_session_listeners(session, *names):
+        if not str(getattr(listener, "__module__", None)).startswith("pillarbox."):
+            return True
+    return False
 
 
 class _BeginBlock:

@@ -21,7 +21,7 @@ _is_in_listeners: Final = ContextVar("pillarbox_is_in_listeners", default=False)
 
 
 class HandlerScope:
-    """One call of a handler with a transaction, or of a function with ``@once``. Use `running`, and then `accept`.
+    """One call of a handler with a transaction, or of a function with ``@once``. Surround it, and then `accept`.
 
     A task that the handler has started can outlast the call. After a failed attempt, its writes stay refused, because
     the retry starts such a task again.
@@ -40,23 +40,18 @@ class HandlerScope:
         self._is_accepted = False
         self._refusal: SecondConnectionError | None = None
 
-    @contextmanager
-    def running(self) -> Iterator[None]:
-        """Surround the call. Raise SecondConnectionError (PB-064) after a refusal, even if the handler caught it."""
-        tokens = _scope.set(self), _allows_other_writes.set(False), _is_in_listeners.set(False)
-        try:
-            yield
-        except Exception as error:
-            if self._refusal is not None and self._refusal is not error:
-                raise self._refusal from error  # `on_error` could drop the event because of the other exception.
-            raise
-        finally:
-            self.has_ended = True
-            for token in tokens:
-                token.var.reset(token)  # type: ignore[arg-type]
+    def __enter__(self) -> None:
+        self._tokens = _scope.set(self), _allows_other_writes.set(False), _is_in_listeners.set(False)
 
+    def __exit__(self, _error_class: object, error: BaseException | None, _traceback: object) -> None:
+        """Raise SecondConnectionError (PB-064) after a refusal, even if the handler caught it."""
+        self.has_ended = True
+        for token in self._tokens:
+            token.var.reset(token)  # type: ignore[arg-type]
+
+        del self._tokens  # They refer to the context, which can refer to this object.
         if self._refusal is not None:
-            raise self._refusal
+            prefer_refusal(self._refusal, error)
 
     def accept(self) -> None:
         """Allow all further writes, because the commit follows. Raise the refusal instead, if there has been one."""
@@ -93,6 +88,14 @@ class HandlerScope:
             )
 
 
+def prefer_refusal(refusal: Exception, error: BaseException | None) -> None:
+    """Raise a refusal instead of the handler's own error, for which ``on_error`` could drop the event."""
+    if error is None:
+        raise refusal
+    if isinstance(error, Exception) and error is not refusal:
+        raise refusal from error
+
+
 def find_scope() -> HandlerScope | None:
     """Return the call that the current code belongs to. That call may have ended."""
     return _scope.get()
@@ -112,7 +115,7 @@ def guard_task(
         return
 
     scope = HandlerScope(name, engine, get_connections)
-    with scope.running():
+    with scope:
         yield
     scope.accept()
 
@@ -122,15 +125,10 @@ def allow_if_recorded(has_record: bool) -> AbstractContextManager[None]:
     return separate_transaction() if has_record else nullcontext()
 
 
-@contextmanager
-def running_listeners() -> Iterator[None]:
-    """Let the listeners that follow a commit or a rollback use any connection, although their handler has ended."""
-    token = _is_in_listeners.set(True)
-    try:
-        with separate_transaction():
-            yield
-    finally:
-        _is_in_listeners.reset(token)
+def allow_listeners() -> None:
+    """Let the listeners that follow a commit or a rollback use any connection. Call this in a copy of the context."""
+    _is_in_listeners.set(True)
+    _allows_other_writes.set(True)
 
 
 @contextmanager

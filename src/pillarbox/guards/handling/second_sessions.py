@@ -14,8 +14,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import weakref
-from collections.abc import Awaitable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, Protocol
@@ -46,8 +45,8 @@ class Handler(Protocol):
     def atomic(self) -> bool: ...
 
 
-class _Call:
-    """One call of a handler. Without a handler, it stands for the time that a worker spends between calls.
+class WatchedCall:
+    """Surrounds one call of a handler. Without a handler, it stands for the time that a worker spends between calls.
 
     Attributes:
         handler: The handler, until the call has ended.
@@ -55,7 +54,7 @@ class _Call:
         connected_sessions: The second sessions whose connections this call has used.
     """
 
-    __slots__ = ("changed_sessions", "connected_sessions", "engine", "handler", "tasks", "thread")
+    __slots__ = ("_token", "changed_sessions", "connected_sessions", "engine", "handler", "tasks", "thread")
 
     def __init__(self, handler: Handler | None, engine: Engine) -> None:
         self.handler = handler
@@ -64,6 +63,24 @@ class _Call:
         self.tasks = [_current_task()] if engine.dialect.is_async else []
         self.changed_sessions: set[Session] = set()
         self.connected_sessions = weakref.WeakSet[Session]()
+
+    def __enter__(self) -> None:
+        self._token = _call.set(self)
+
+    def __exit__(self, _error_class: object, error: BaseException | None, _traceback: object) -> None:
+        """End the transactions that the call has left open in second sessions.
+
+        Raises:
+            UncommittedWritesError: They had writes, and the handler has raised no error of its own (PB-061).
+        """
+        handler, self.handler = self.handler, None
+        _call.reset(self._token)
+        del self._token  # A session's log keeps this object, and must not keep the handler's context.
+        if self.changed_sessions or self.connected_sessions:
+            has_lost_writes = _roll_back_uncommitted_writes(self)
+            has_lost_writes |= _close_read_transactions(self)
+            if has_lost_writes and handler is not None and error is None:
+                raise _create_error(handler)
 
     def is_current(self) -> bool:
         """Return False in a thread or task that has only inherited the context variables."""
@@ -79,14 +96,14 @@ class _Call:
         return not isinstance(connection.engine.pool, StaticPool | SingletonThreadPool)
 
 
-_User = _Call | threading.Thread | asyncio.Task[Any]
+_User = WatchedCall | threading.Thread | asyncio.Task[Any]
 
-_call: Final = ContextVar[_Call | None]("pillarbox_handler_call", default=None)
+_call: Final = ContextVar[WatchedCall | None]("pillarbox_handler_call", default=None)
 
 
 def watch_worker(engine: Engine) -> None:
     """Also record the transactions that this worker begins between calls, for example in a payload's validator."""
-    _call.set(_Call(None, engine))
+    _call.set(WatchedCall(None, engine))
 
 
 async def watch_task(coroutine: Awaitable[object]) -> object:
@@ -95,27 +112,6 @@ async def watch_task(coroutine: Awaitable[object]) -> object:
     if call is not None:
         call.tasks.append(_current_task())
     return await coroutine
-
-
-@contextmanager
-def watch_call(handler: Handler, engine: Engine) -> Iterator[None]:
-    """Surround a call of a handler, and then end the transactions that it has left open in second sessions.
-
-    Raises:
-        UncommittedWritesError: They had writes, and the handler has raised no error of its own (PB-061).
-    """
-    call = _Call(handler, engine)
-    token = _call.set(call)
-    try:
-        yield
-    finally:
-        call.handler = None
-        _call.reset(token)
-        has_lost_writes = _roll_back_uncommitted_writes(call)
-        has_lost_writes |= _close_read_transactions(call)
-
-    if has_lost_writes:
-        raise _create_error(handler)
 
 
 def _create_error(handler: Handler) -> UncommittedWritesError:
@@ -130,7 +126,7 @@ def _create_error(handler: Handler) -> UncommittedWritesError:
     )
 
 
-def _roll_back_uncommitted_writes(call: _Call) -> bool:
+def _roll_back_uncommitted_writes(call: WatchedCall) -> bool:
     """Roll back the writes that the call has left in second sessions, and return whether there were any.
 
     A session that someone else is still using stays untouched.
@@ -143,7 +139,7 @@ def _roll_back_uncommitted_writes(call: _Call) -> bool:
             continue
 
         others = log.find_running_users()
-        calls = [user for user in others if isinstance(user, _Call)]
+        calls = [user for user in others if isinstance(user, WatchedCall)]
         is_used_outside_handlers = len(calls) < len(others)
         may_ask = not others and session in call.connected_sessions  # Nobody else is using its connections.
         if is_used_outside_handlers or not log.has_uncommitted_writes(session, may_ask=may_ask):
@@ -160,7 +156,7 @@ def _roll_back_uncommitted_writes(call: _Call) -> bool:
     return has_lost_writes
 
 
-def _close_read_transactions(call: _Call) -> bool:
+def _close_read_transactions(call: WatchedCall) -> bool:
     """Close the transactions that have run only queries, and return whether one of those has written after all.
 
     A transaction that someone else is still using stays open.
@@ -252,7 +248,7 @@ class _SessionLog:
     def _record_change(self) -> None:
         user = self._record_use()
         session = self._session()
-        if not isinstance(user, _Call) or user.handler is None:
+        if not isinstance(user, WatchedCall) or user.handler is None:
             return
         if session is not None and session not in user.changed_sessions:
             # One call can use any number of sessions in a row, so forget those that have ended their transaction.
@@ -262,7 +258,7 @@ class _SessionLog:
     def _record_connection_use(self, connection: Connection) -> None:
         user = self._record_use()
         session = self._session()
-        if session is not None and isinstance(user, _Call) and user.can_close(connection):
+        if session is not None and isinstance(user, WatchedCall) and user.can_close(connection):
             user.connected_sessions.add(session)
 
     def _before_statement(self, writes: WritesSince, watched: WatchedConnection, statement: Statement) -> After | None:
@@ -327,7 +323,7 @@ def _after_begin(session: Session, transaction: SessionTransaction, connection: 
 
 
 def _is_running(user: _User) -> bool:
-    if isinstance(user, _Call):
+    if isinstance(user, WatchedCall):
         return user.handler is not None
     if isinstance(user, threading.Thread):
         return user in threading.enumerate()  # is_alive() can raise for gevent's greenlets.

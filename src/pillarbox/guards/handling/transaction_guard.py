@@ -7,20 +7,22 @@ own connection can still end the transaction. The two steps of the inbox record 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Final, NoReturn
+from collections.abc import Callable
+from typing import Final, NoReturn, Self, TypeVar, TypeVarTuple
 
 from sqlalchemy import Connection, Transaction, event
 
 from pillarbox.db.connections.pooler import leads_to_pooler
 from pillarbox.errors import HandlerEndedTransactionError, InvalidHandlerError, PillarboxError, SessionClosedError
 from pillarbox.guards.handling.connection_state import SET_LOCALLY, SETS_BEHIND_POOLER, ConnectionState
-from pillarbox.guards.handling.scope import find_scope
+from pillarbox.guards.handling.scope import find_scope, prefer_refusal
 from pillarbox.guards.hidden_writes import WritesSince
 from pillarbox.guards.history import After, WatchedConnection
 from pillarbox.guards.statement import Statement
 from pillarbox.guards.watch_sqlalchemy import watch
+
+T = TypeVar("T")
+Arguments = TypeVarTuple("Arguments")
 
 ROLLED_BACK: Final = (
     "rolled back or closed its session (or caught an error from a flush or from a `with session.begin():` block, which"
@@ -63,30 +65,32 @@ class TransactionGuard:
         self.watched = watch(connection)
         self.watched.checks.append(self.check_statement)
 
-    @contextmanager
-    def protect(self, handler_name: str) -> Iterator[None]:
-        """Protect the open transaction until the block ends. Meanwhile, ``connection.commit()`` commits nothing.
+    def protect(self, handler_name: str) -> Self:
+        """Protect the open transaction during a ``with`` block. Meanwhile, ``connection.commit()`` commits nothing.
 
         Raises:
             PillarboxError: The first error that was passed to `refuse`, even if the handler has caught it.
         """
-        connection = self.connection
         self._handler_name = handler_name
+        return self
+
+    def __enter__(self) -> None:
+        connection = self.connection
         self._transaction = connection.get_nested_transaction() or connection.get_transaction()
         self._refusal = None
         self._unfinished_statements = 0
-
+        self._restore = override_attributes(connection, commit=self.check_commit, begin=self.refuse_begin)
         self.is_active = True
-        try:
-            with override_attributes(connection, commit=self.check_commit, begin=self.refuse_begin):
-                yield
-        except Exception as error:
-            if self._refusal is not None and self._refusal is not error:
-                raise self._refusal from error  # `on_error` could drop the event because of the other exception.
-            raise
-        finally:
-            self.is_active = False
-            self.since_commit = None
+
+    def __exit__(self, _error_class: object, error: BaseException | None, _traceback: object) -> None:
+        self.is_active = False
+        self.since_commit = None
+        self._restore()
+        del self._restore
+        if self._refusal is not None:
+            prefer_refusal(self._refusal, error)
+        if error is not None:
+            return
 
         self.check()
         if self.has_running_statement:
@@ -96,21 +100,18 @@ class TransactionGuard:
                 SessionClosedError,
             )
 
-    @contextmanager
-    def statement(self) -> Iterator[None]:
-        """Count a statement that uses the same connection but bypasses SQLAlchemy."""
+    def run_statement(self, function: Callable[[*Arguments], object], *arguments: *Arguments) -> None:
+        """Call a function, and count it as a statement. It uses the same connection, but may bypass SQLAlchemy."""
         self._unfinished_statements += 1
-        with self.waiting():
-            yield
+        self.wait_for(function, *arguments)
         self._unfinished_statements -= 1
 
-    @contextmanager
-    def waiting(self) -> Iterator[None]:
-        """Count the block towards `seconds_waiting`."""
+    def wait_for(self, function: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+        """Call a function, and count its time towards `seconds_waiting`."""
         self._sent_at = time.monotonic()
         self.is_waiting = True
         try:
-            yield
+            return function(*arguments)
         finally:
             self.is_waiting = False
 
@@ -208,15 +209,16 @@ class TransactionGuard:
             self._unfinished_statements -= 1
 
 
-@contextmanager
-def override_attributes(instance: object, **values: object) -> Iterator[None]:
-    """Replace public methods or options of one object until the block ends. Its class does not change."""
+def override_attributes(instance: object, **values: object) -> Callable[[], None]:
+    """Replace public methods or options of one object, but not of its class. Return a function that undoes this."""
     attributes = vars(instance)
-    previous = {name: attributes[name] for name in values if name in attributes}
+    previous = attributes.copy()
     attributes.update(values)
-    try:
-        yield
-    finally:
+
+    def restore() -> None:
         for name in values:
             del attributes[name]
-        attributes.update(previous)
+            if name in previous:
+                attributes[name] = previous[name]
+
+    return restore

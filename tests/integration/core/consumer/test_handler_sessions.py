@@ -2,19 +2,21 @@
 
 import asyncio
 from collections.abc import Callable
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import sqlmodel
-from sqlalchemy import Engine, MetaData, NullPool, create_engine, func, select, text, update
-from sqlalchemy.event import listen, listens_for
+from sqlalchemy import Connection, Engine, MetaData, NullPool, create_engine, func, select, text, update
+from sqlalchemy.event import listen, listens_for, remove
 from sqlalchemy.exc import InvalidRequestError
-from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, scoped_session, sessionmaker, with_loader_criteria
 
 from pillarbox import Consumer, Event, Inbox, Outbox, Pillarbox, PillarboxError, Received, after_commit
+from pillarbox.core.consumer.transactions.handler_sessions import HandlerSessions
 from pillarbox.core.inbox.once import OnceHandler
 from pillarbox.db.schema import outbox_event
 from pillarbox.testing import OutboxRecorder
@@ -37,6 +39,49 @@ class Reading(sqlmodel.SQLModel, table=True):
 def count_events(database: Engine, topic: str) -> int:
     with database.connect() as connection:
         return connection.execute(select(func.count()).where(outbox_event.c.destination == topic)).scalar_one()
+
+
+# Handlers that take only a connection
+
+
+@on_main_drivers
+@pytest.mark.parametrize("user", ["nothing", "middleware", "class", "listener"])
+def test_handler_with_a_connection_gets_a_session_only_if_something_uses_one(service: Service, user: str) -> None:
+    class OwnSession(Session): ...
+
+    def handle(event: Received[Thing], connection: Connection) -> None:
+        connection.execute(effect.insert().values(event_id=event.id, note=""))
+        if event.attempt == 1:
+            connection.commit()
+            raise TimeoutError("after the commit")
+
+    async def handle_async(event: Received[Thing], connection: AsyncConnection) -> None:
+        await connection.run_sync(lambda sync: handle(event, sync))
+
+    def note_begin(session: Session, _transaction: Any, connection: Connection) -> None:
+        if session.bind is connection:
+            begun.append(session)
+
+    begun = list[Session]()
+    options = {"class_" if isinstance(service.engine, Engine) else "sync_session_class": OwnSession}
+    create_factory: Any = sessionmaker if isinstance(service.engine, Engine) else async_sessionmaker
+    consumer = service.harness.consumer(database=create_factory(service.engine, **(options if user == "class" else {})))
+    consumer.on("thing.happened")(handle_async if consumer.asynchronous else handle)
+    if user == "middleware":
+        consumer.add_middleware(lambda call: nullcontext())
+
+    with patch.object(HandlerSessions, "create", autospec=True, side_effect=HandlerSessions.create) as create:
+        if user == "listener":
+            listen(Session, "after_begin", note_begin)
+        try:
+            service.consume(consumer, 2)
+        finally:
+            if user == "listener":
+                remove(Session, "after_begin", note_begin)
+
+    assert len(service.harness.notes()) == 2
+    assert create.call_count == (0 if user == "nothing" else 4)
+    assert len(begun) == (4 if user == "listener" else 0)
 
 
 # commit()

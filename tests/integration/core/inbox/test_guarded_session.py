@@ -196,12 +196,12 @@ def test_rollback_fails_a_handler_that_returns_normally(connection: Connection) 
 
 def test_statement_that_bypasses_sqlalchemy_is_counted(connection: Connection) -> None:
     guard = TransactionGuard(connection)
-    with guard.protect("fails"), suppress(OSError), guard.statement():
-        raise OSError
+    with guard.protect("fails"), suppress(ValueError):
+        guard.run_statement(int, "not a number")
     assert guard.has_unfinished_statement
 
-    with guard.protect("succeeds"), guard.statement():
-        pass
+    with guard.protect("succeeds"):
+        guard.run_statement(int, "1")
     assert not guard.has_unfinished_statement
 
 

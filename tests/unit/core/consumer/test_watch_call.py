@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 from pillarbox import Received
 from pillarbox.core.consumer.handlers.registry import make_handler
 from pillarbox.errors import UncommittedWritesError
-from pillarbox.guards.handling.second_sessions import watch_call
+from pillarbox.guards.handling.second_sessions import WatchedCall
 from pillarbox_lab.conformance.consumer_harness import write_effect
 from tests.support.consumer.notes import Note
 from tests.support.databases.savepoints import PLACES, Place
@@ -23,7 +23,7 @@ def handle(received: Received[Any]) -> None: ...
 
 
 def watch() -> AbstractContextManager[None]:
-    return watch_call(make_handler("plain", handle, {}), create_engine("sqlite://"))
+    return WatchedCall(make_handler("plain", handle, {}), create_engine("sqlite://"))
 
 
 @contextmanager

@@ -1,10 +1,10 @@
-"""Give each call of a handler a new session of the application's own kind, on the consumer's connection."""
+"""Give a call of a handler a new session of the application's own kind, on the consumer's connection."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from sqlalchemy import Connection, Engine
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_sessionmaker
@@ -17,11 +17,17 @@ from pillarbox.db.application.sessions import same_engine
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.urls import mask_database_url
 from pillarbox.errors import EngineMismatchError, InvalidHandlerError
+from pillarbox.guards.handling.deferred_commit import DeferredCommit, application_listens_for
 from pillarbox.guards.handling.scope import HandlerScope
 from pillarbox.guards.handling.transaction_guard import TransactionGuard
 
 DatabaseArgument: TypeAlias = "Database | SessionMaker | Callable[[], Database | SessionMaker | HandlerDatabase]"
 """The ``database`` argument of ``Pillarbox`` and ``Consumer``. `HandlerDatabase` is for internal use."""
+
+_TRANSACTION_EVENTS: Final = (
+    *("after_transaction_create", "after_begin", "before_commit"),
+    *("after_commit", "after_rollback", "after_soft_rollback", "after_transaction_end"),
+)
 
 
 class HandlerSessions:
@@ -40,6 +46,7 @@ class HandlerSessions:
         self._configured = configured.sync_engine if isinstance(configured, AsyncEngine) else configured
         self.isolation_level: str | None = None
         self._overrides: dict[str, Any] = {}
+        self._sample = _create_plain_session(factory)  # It only shows the listeners of its class, also later ones.
 
         options: dict[str, Any] = {}
         if factory:
@@ -57,6 +64,12 @@ class HandlerSessions:
     def around_listeners(self, session: Session) -> AbstractContextManager[object]:
         """Return a context manager for the session's listeners that follow the commit or rollback."""
         return nullcontext()
+
+    def is_needed(self, handler: Handler) -> bool:
+        """Return whether a handler, its middleware, or the application's session class or listeners use a session."""
+        if handler.signature.takes_session or handler.middleware or self._sample is None:
+            return True
+        return application_listens_for(self._sample, *_TRANSACTION_EVENTS)
 
     def create(self, handler: Handler, connection: Connection | AsyncConnection) -> Any:
         """Return a new session, or raise InvalidHandlerError (PB-040) if the handler needs another class."""
@@ -77,7 +90,7 @@ class HandlerSessions:
 
         return session
 
-    def join_transaction(self, session: Session, guard: TransactionGuard, scope: HandlerScope) -> None:
+    def join_transaction(self, session: Session, guard: TransactionGuard, scope: HandlerScope) -> DeferredCommit:
         """Make a new session use the open transaction of the guarded connection, and no other, during one call.
 
         The session takes the connection on first use, so that its ``after_begin`` listeners run inside the middleware.
@@ -105,6 +118,7 @@ class HandlerSessions:
         vars(session).update(get_bind=get_bind, connection=connection)
         if not session.in_transaction():
             session.begin()
+        return DeferredCommit(session, guard, scope.name, self.around_listeners)
 
     def _replace_bind(self, chosen: Engine | Connection, guard: TransactionGuard) -> Connection:
         """Return the handler's connection instead of the consumer's engine. Any other engine fails the attempt."""
@@ -123,6 +137,17 @@ class HandlerSessions:
             )
 
         return connection
+
+
+def _create_plain_session(factory: SessionMaker | None) -> Session | None:
+    """Return a session of the factory's class, or None if it has code or execution options of the application's."""
+    options = factory.kw if factory else {}
+    sync_class = options.get("sync_session_class", AsyncSession.sync_session_class)
+    if options.get("execution_options") or sync_class is not Session:
+        return None
+    if isinstance(factory, sessionmaker):  # It derives a class of its own, which has its listeners.
+        return factory.class_() if factory.class_.__bases__ == (Session,) else None
+    return Session() if factory is None or factory.class_ is AsyncSession else None
 
 
 def close_session(session: Session) -> None:
