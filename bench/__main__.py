@@ -14,6 +14,7 @@ from typing import Any
 
 from bench import machine
 from bench.commands import (
+    add,
     batches,
     consume,
     distance,
@@ -55,6 +56,7 @@ COMMANDS = (
     idle,
     web,
     write,
+    add,
     rows,
     consume,
     history,

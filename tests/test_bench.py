@@ -397,6 +397,17 @@ class TestSources:
         assert "two relays" in render_charts(results)["benchmark-throughput.svg"]
 
 
+@pytest.mark.usefixtures("postgres_url")
+def test_add_is_compared_with_a_hand_written_insert(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["add", "--rounds", "1", "--transactions", "1", "--json"]) == 0
+
+    summary = json.loads(capsys.readouterr().out)
+    for framework, kinds in summary["results"].items():
+        calls = {kind: result["calls"] for kind, (result,) in kinds.items()}
+        assert calls["without"] < calls["hand-written"] < calls["after"] < calls["before"]
+        assert f"| {framework}, PostgreSQL |" in render_sections({"add": summary})["add"]
+
+
 class TestHandlers:
     def test_a_round_lasts_long_enough_if_the_worker_becomes_faster(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(Pipeline, "send", lambda _, count: count / 500)
@@ -409,7 +420,10 @@ class TestHandlers:
     @pytest.mark.usefixtures("postgres_url", "redis_url")
     @pytest.mark.parametrize(
         "case",
-        ["latency", "latency-session", "wait", "session", "connection", "network", "read-wait-equal-connections"],
+        [
+            *("latency", "latency-session", "wait", "session", "connection", "network", "read-wait-equal-connections"),
+            *("batch", "asyncpg", "equal-concurrency"),
+        ],
     )
     def test_every_contender_is_measured_and_shown(self, case: str, capsys: pytest.CaptureFixture[str]) -> None:
         sizes = "--rounds 1 --seconds 0.1 --sparse-events 1 --waiting 20"

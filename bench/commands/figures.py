@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.chart import Bar, bar_chart
-from bench.commands import distance, scale, sizing, sources, tasks, web, week
+from bench.commands import add, distance, scale, sizing, sources, tasks, web, week
 from bench.commands.record import load_results
 from bench.handlers import report as handlers_report
 from bench.peers import report
@@ -179,6 +179,7 @@ def render_sections(results: Results) -> dict[str, str]:
         "takeover": table("takeover", _takeover, "Failure", "Database", "Wait, s"),
         "tasks": tasks.render_tables(results["tasks"]) if "tasks" in results else NOT_RECORDED,
         "writes": table("write", _writes, "Database", *writes),
+        "add": table("add", add.rows, *add.HEADINGS),
         "history": table("history", _history, "Database", *history),
         "week": _week(_of_kind(results, "week")),
         "hand-written": table("drain", _relays, *comparison),

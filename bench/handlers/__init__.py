@@ -36,6 +36,9 @@ class Worker(NamedTuple):
         has_inbox: The handler first inserts its job's ID, so that a repeated job adds no row. Only for PgQueuer.
         has_failures: Events with a negative number fail, and wait for a retry. Only Pillarbox supports this.
         connections: The number of database connections for handlers, or None for the library's default.
+        concurrency: The number of handlers that run at a time, or None for the library's default.
+        takes_batches: The handler gets a list of events, and inserts their rows in one call. Only for Pillarbox.
+        async_driver: Replaces psycopg in an async worker. Only for Pillarbox.
     """
 
     database: str
@@ -48,6 +51,9 @@ class Worker(NamedTuple):
     has_inbox: bool
     has_failures: bool
     connections: int | None
+    concurrency: int | None
+    takes_batches: bool
+    async_driver: str | None
 
     def open_log(self) -> Callable[[dict[str, Any]], object]:
         """Return a function that records a payload as handled. Threads and forked processes can share it."""

@@ -59,6 +59,9 @@ class Case(NamedTuple):
     interval: float = 1.0
     delay_ms: float = 0
     connections: int | None = None
+    concurrency: int | None = None
+    takes_batches: bool = False
+    async_driver: str | None = None
 
 
 def _with_and_without_retries(contender: Contender) -> tuple[Contender, ...]:
@@ -75,6 +78,9 @@ CASES = {
     "wait": Case((SYNC, ASYNC, PGQUEUER, CELERY, PROCRASTINATE), waits=True),
     "session": Case((SYNC, ASYNC, HAND_WRITTEN, DBOS, PGQUEUER_WITH_INBOX, PGQUEUER), insert="session"),
     "connection": Case(_WRITERS, insert="connection"),
+    "batch": Case((SYNC, ASYNC, PGQUEUER_WITH_INBOX), insert="connection", takes_batches=True),
+    "asyncpg": Case((ASYNC, PGQUEUER_WITH_INBOX), insert="session", async_driver="asyncpg"),
+    "equal-concurrency": Case((SYNC, ASYNC, PGQUEUER_WITH_INBOX), waits=True, insert="session", concurrency=15),
     "wait-session": Case(_WRITERS, waits=True, insert="session"),
     "read-wait": Case((SYNC, PGQUEUER_WITH_INBOX), reads=True, waits=True, insert="session"),
     "network": Case((*_WRITERS, HAND_WRITTEN), insert="session", delay_ms=2),

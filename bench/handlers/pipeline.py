@@ -134,6 +134,9 @@ def start_pipeline(contender: Contender, case: Case, server: str = "postgres") -
             has_inbox=contender == PGQUEUER_WITH_INBOX,
             has_failures=any(other.has_waiting_events for other in case.contenders),
             connections=case.connections,
+            concurrency=case.concurrency,
+            takes_batches=case.takes_batches,
+            async_driver=case.async_driver,
         )
         module = f"bench.handlers.with_{contender.package}"
         config = {"module": module, "is_peer": contender.is_peer, "database": url, "queue": queue}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from contextlib import nullcontext
 from typing import Any
 
 import asyncpg
@@ -51,6 +52,7 @@ async def _work(worker: Worker) -> None:
     engine = create_async_engine(make_url(worker.database).set(drivername="postgresql+asyncpg"), **pool_options)
     pool = await asyncpg.create_pool(worker.database, min_size=0)
     queuer = PgQueuer.from_asyncpg_connection(await asyncpg.connect(worker.database))
+    slots = asyncio.Semaphore(worker.concurrency) if worker.concurrency else nullcontext()
 
     async def wait() -> None:
         if worker.waits:
@@ -78,7 +80,8 @@ async def _work(worker: Worker) -> None:
     async def handle(job: Job) -> None:
         payload = json.loads(job.payload)
         if worker.insert == "session":
-            await handle_with_session(f"{job.id:036}", payload)  # The ID is as long as a UUID.
+            async with slots:
+                await handle_with_session(f"{job.id:036}", payload)  # The ID is as long as a UUID.
             return
 
         if worker.insert == "connection":

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from sqlalchemy import Connection, create_engine, text
+from sqlalchemy import Connection, create_engine, make_url, text
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
@@ -44,9 +44,17 @@ def _create_event(number: int) -> Event[dict[str, Any]]:
 
 
 def run_worker(worker: Worker) -> None:
-    app = Pillarbox((create_async_engine if worker.is_async else create_engine)(worker.database), broker="database")
-    consumer = app.consumer("bench", sources=[worker.queue], settings=ConsumerSettings(workers=worker.connections))
-    consumer.on("order.created")((_async_handler if worker.is_async else _sync_handler)(worker))
+    url = make_url(worker.database)
+    if worker.async_driver:
+        url = url.set(drivername=f"postgresql+{worker.async_driver}")
+
+    app = Pillarbox((create_async_engine if worker.is_async else create_engine)(url), broker="database")
+    settings = ConsumerSettings(workers=worker.concurrency or worker.connections)
+    consumer = app.consumer("bench", sources=[worker.queue], settings=settings)
+    if worker.takes_batches:
+        consumer.on_batch("order.created")(_batch_handler(worker))
+    else:
+        consumer.on("order.created")((_async_handler if worker.is_async else _sync_handler)(worker))
     if worker.has_failures:
         consumer.on("order.failing")(_fail_async if worker.is_async else _fail)
     globals()["app"] = app
@@ -60,6 +68,22 @@ def _fail(event: Received[Any]) -> None:
 
 async def _fail_async(event: Received[Any]) -> None:
     _fail(event)
+
+
+def _batch_handler(worker: Worker) -> Callable[..., Any]:
+    record = worker.open_log()
+
+    def handle(events: list[Received[Any]], connection: Connection) -> None:
+        connection.exec_driver_sql(DRIVER_SQL, [(event.payload["number"],) for event in events])
+        for event in events:
+            record(event.payload)
+
+    async def handle_async(events: list[Received[Any]], connection: AsyncConnection) -> None:
+        await connection.exec_driver_sql(DRIVER_SQL, [(event.payload["number"],) for event in events])
+        for event in events:
+            record(event.payload)
+
+    return handle_async if worker.is_async else handle
 
 
 def _sync_handler(worker: Worker) -> Callable[..., Any]:
