@@ -23,10 +23,7 @@ from pillarbox.db.error_translation import translate_error
 from pillarbox.db.errors import is_left_to_application
 from pillarbox.db.schema import outbox_event
 from pillarbox.db.urls import mask_database_url
-from pillarbox.errors import (
-    EngineMismatchError,
-    SessionClosedError,
-)
+from pillarbox.errors import EngineMismatchError, SessionClosedError
 from pillarbox.guards.adding.one_database import engines_written_to, overrides_get_bind, track_session
 from pillarbox.guards.handling.handler_connection import unwrap_connection
 

@@ -108,15 +108,9 @@ class _SessionWork:
 
     def report_after_close(self) -> None:
         """Report the events that ``close()`` has discarded."""
-        kept = []
-        discarded = []
-        for added in self._take_events_without_data():
-            if added.is_in_outer_transaction():
-                kept.append(added)
-            else:
-                discarded.append(added)
-
-        self._report(discarded, "was closed")
+        events = self._take_events_without_data()
+        self._report([added for added in events if not added.is_in_outer_transaction()], "was closed")
+        kept = [added for added in events if added.is_in_outer_transaction()]
 
         # The owner of an outer transaction may still commit these. But a transaction that outlasts a test belongs to
         # a fixture, and the same code would lose them in production.

@@ -50,8 +50,7 @@ class HandlerScope:
             token.var.reset(token)  # type: ignore[arg-type]
 
         del self._tokens  # They refer to the context, which can refer to this object.
-        if self._refusal is not None:
-            prefer_refusal(self._refusal, error)
+        prefer_refusal(self._refusal, error)
 
     def accept(self) -> None:
         """Allow all further writes, because the commit follows. Raise the refusal instead, if there has been one."""
@@ -88,11 +87,11 @@ class HandlerScope:
             )
 
 
-def prefer_refusal(refusal: Exception, error: BaseException | None) -> None:
+def prefer_refusal(refusal: Exception | None, error: BaseException | None) -> None:
     """Raise a refusal instead of the handler's own error, for which ``on_error`` could drop the event."""
-    if error is None:
+    if refusal is not None and error is None:
         raise refusal
-    if isinstance(error, Exception) and error is not refusal:
+    if refusal is not None and error is not refusal and isinstance(error, Exception):
         raise refusal from error
 
 

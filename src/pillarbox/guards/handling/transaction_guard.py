@@ -87,8 +87,7 @@ class TransactionGuard:
         self.since_commit = None
         self._restore()
         del self._restore
-        if self._refusal is not None:
-            prefer_refusal(self._refusal, error)
+        prefer_refusal(self._refusal, error)
         if error is not None:
             return
 

@@ -57,9 +57,10 @@ def run_handler(session: Session) -> Iterator[None]:
     """Surround the block as a consumer surrounds a handler, and commit."""
     connection: Any = session.bind
     session.begin()
-    commit = DeferredCommit(session, TransactionGuard(connection), "handle")
+    guard = TransactionGuard(connection)
+    commit = DeferredCommit(session, guard, "handle")
     try:
-        with commit.protect():
+        with guard.protect("handle"), commit:
             yield
     except Exception:
         connection.rollback()

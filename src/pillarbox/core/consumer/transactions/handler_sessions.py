@@ -73,10 +73,8 @@ class HandlerSessions:
 
     def create(self, handler: Handler, connection: Connection | AsyncConnection) -> Any:
         """Return a new session, or raise InvalidHandlerError (PB-040) if the handler needs another class."""
-        session_class = handler.signature.session_class
-        if session_class is None:
-            session_class = Session if isinstance(connection, Connection) else AsyncSession
-
+        default_class = Session if isinstance(connection, Connection) else AsyncSession
+        session_class = handler.signature.session_class or default_class
         factory: Callable[..., Any] = session_class if self.factory is None else self.factory
         # close_resets_only=False makes a closed session unusable. Otherwise a thread that a handler left running could
         # write into the next event's transaction.

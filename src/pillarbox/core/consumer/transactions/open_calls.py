@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from pillarbox.core.consumer.transactions.connection_pool import OpenConnection
 from pillarbox.core.consumer.transactions.handler_sessions import close_session
 from pillarbox.core.outbox.after_commit import has_callbacks
@@ -52,15 +54,13 @@ class OpenCalls:
             for scope in scopes:
                 scope.reject()
 
-    def end_sessions(self, *, committed: bool) -> bool:
-        """Run the sessions' last listeners, and close the sessions. Return False if one could not be closed."""
+    def end_sessions(self, require_reconnect: Callable[[], None], *, committed: bool) -> None:
+        """Run the listeners that follow the commit or rollback, and close the sessions."""
         commits, self.commits = self.commits, []
-        are_closed = True
         for commit in commits:
             commit.end(committed=committed)
             try:
                 close_session(commit.session)
             except Exception as error:  # noqa: BLE001 - a task that the handler left running may be using the session
                 _log.debug("closing a handler's session failed: %s", error)
-                are_closed = False
-        return are_closed
+                require_reconnect()
