@@ -17,6 +17,11 @@ READING_LIST = (INTERNALS / "reading-list.md").read_text(encoding="utf-8").parti
 GUARANTEES = {section.partition("\n")[0]: section for section in READING_LIST.split("\n## ")[1:]}
 
 
+def test_the_architecture_has_at_most_2200_words() -> None:
+    words = len((ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8").split())
+    assert words <= 2_200, "Move details to the code, or to a page in docs/internals/."
+
+
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_every_named_file_exists(page: Path) -> None:
     paths = set(re.findall(r"`(\w+/[\w/]+\.(?:py|md))(?:::\w+)?`", page.read_text(encoding="utf-8")))
