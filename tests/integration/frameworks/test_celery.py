@@ -397,16 +397,13 @@ def test_without_its_database_a_task_is_sent_again_whatever_its_class_does(engin
         assert connection.SimpleQueue(tmp_path.name).get_nowait().headers["id"] == "t-1"
 
 
-@pytest.mark.filterwarnings("ignore:Exception raised outside body", "ignore:.*task_acks_late")
-def test_a_task_that_is_already_acknowledged_fails_if_it_cannot_be_sent_again(app):
-    app.conf.task_publish_retry = False
-    app.conf.broker_transport_options = {"max_retries": 0}
-
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
+def test_a_task_that_is_already_acknowledged_is_refused_before_it_uses_the_database(app):
     @app.task(acks_late=False, shared=False)
     @once("stock", sessionmaker(create_engine("postgresql+psycopg://127.0.0.1:1/shop")))
     def reserve(): ...
 
-    with pytest.raises(kombu.exceptions.OperationalError):
+    with pytest.raises(errors.InvalidConsumerError, match="would be lost if its worker crashed"):
         run_as_worker(reserve, delivery_info={})
 
 

@@ -261,4 +261,4 @@ def test_a_flood_of_malformed_messages_is_logged_once(
     lines = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
     assert sum("no event type" in line for line in lines) == 1
     stopped = [line for line in lines if "fetching has stopped" in line]
-    assert {'on_malformed="drop"' in line for line in stopped} == ({True} if on_malformed == "dead_letter" else set())
+    assert {"`pillarbox status`" in line for line in stopped} == ({True} if on_malformed == "dead_letter" else set())

@@ -32,7 +32,7 @@ SAFE_VALUE = re.compile(
     r"(?:shell_quote|quote_arguments)\(.*\)|_?[A-Z_]+"
     r"|selection|options"  # Several words that are already quoted.
     r"|config\.ack_wait|fifo_attribute|finding\.advice"  # Numbers, times and Pillarbox's own words.
-    r"|minutes|count_rewound_minutes\(facts\)|ceil\(.*\)|next_offset|search\.next|last_failed_at|.*\.recorded_at"
+    r"|minutes|count_rewound_minutes\(facts\)|ceil\(.*\)|next_offset|search\.next|last_failed_at|earliest|.*\.recorded_at"
 )
 
 
