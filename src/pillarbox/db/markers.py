@@ -11,12 +11,15 @@ from pillarbox.db.dialects import MYSQL, POSTGRES, Dialect
 class Lane(IntEnum):
     """Each publication has these queues of markers."""
 
+    DELETED = -1  # Live changes that have taken a key out of the published table. Another row may have it by now.
     LIVE = 0
     BACKFILL = 1
     CHECK = 2  # One marker, with the position of the running check.
     REQUEST = 3  # Requests for another check.
     FAILED = 4
 
+
+LIVE_LANES: Final = (Lane.DELETED, Lane.LIVE)
 
 ROW: Final = ""
 """The source of a marker with a primary key. Most other sources identify a path to a related table."""

@@ -39,7 +39,7 @@ def resync(
         bool, option("--follow", "Keep building events as a relay does, until stopped. Use this with Debezium.")
     ] = False,
 ) -> Result:
-    """Compare published rows with their last events, and publish the differences.
+    """Publish the rows that differ from their last events.
 
     This finds changed rows and deletions that no trigger has seen. It needs your code, so use --app or manage.py. It
     works in paced batches while the application runs, and is safe to interrupt and to repeat. Relays do the same after
@@ -125,7 +125,7 @@ def unpublish(
     name: Annotated[str, typer.Argument(metavar="NAME", help="The publication, such as shop.product.")],
     yes: Yes = False,
 ) -> Result:
-    """Remove the triggers and the ledger of a model that is no longer published.
+    """Remove a published model's triggers and ledger.
 
     First deploy the code without its declaration. Changes that have no event yet are discarded, and the copies are left
     as they are.

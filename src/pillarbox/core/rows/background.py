@@ -18,7 +18,7 @@ from pillarbox.core.rows.installation import require_triggers
 from pillarbox.db import clock, triggers
 from pillarbox.db.connections import listener
 from pillarbox.db.connections.credentials import Database
-from pillarbox.db.markers import Lane
+from pillarbox.db.markers import LIVE_LANES, Lane
 from pillarbox.db.outages import OutageTracker
 from pillarbox.db.raw_sql import execute
 from pillarbox.errors import TriggersMissingError
@@ -174,17 +174,18 @@ class BackgroundBuilder:
         builder = schedule.builder
         with self._reporting_errors(schedule):
             lanes = builder.find_lanes()
-            if Lane.LIVE in lanes:
-                builder.build(Lane.LIVE)
+            live = lanes.intersection(LIVE_LANES)
+            if live:
+                builder.build(min(live))
 
             if Lane.FAILED in lanes and time.monotonic() >= schedule.retry_at:
                 schedule.retry_at = self._build_and_pause(builder, Lane.FAILED)
 
-            background = min(lanes - {Lane.LIVE, Lane.FAILED}, default=None)
+            background = min(lanes - live - {Lane.FAILED}, default=None)
             if background is not None and time.monotonic() >= schedule.background_at:
                 schedule.background_at = self._build_and_pause(builder, background)
 
-            if Lane.LIVE in lanes:
+            if live:
                 return 0.0
             if background is not None:
                 return schedule.background_at

@@ -20,7 +20,7 @@ from pillarbox.core.rows.ledger import Differences, Ledger
 from pillarbox.core.rows.publication import Path, Publication, RowDatabase
 from pillarbox.db import clock
 from pillarbox.db.dialects import MYSQL, POSTGRES, dialect_of, quote_name
-from pillarbox.db.markers import FORCED_ROW, ROW, Lane, insert_marker_sql, request_check_sql
+from pillarbox.db.markers import FORCED_ROW, LIVE_LANES, ROW, Lane, insert_marker_sql, request_check_sql
 from pillarbox.db.raw_sql import execute, fetch, placeholders
 from pillarbox.db.schema import sanitize_error
 from pillarbox.db.triggers import Watch, digest
@@ -43,7 +43,7 @@ class Marker(NamedTuple):
     key: str
 
 
-class Position(NamedTuple):
+class CheckPosition(NamedTuple):
     """How far a check has come. It reads the table, and then the ledger, in the order of their keys."""
 
     in_ledger: bool = False
@@ -110,7 +110,7 @@ class Builder:
 
     def check(self, *, force: bool = False, dry_run: bool = False) -> Iterator[None]:
         """Run a whole check now, and yield after each batch. ``force`` publishes unchanged rows too."""
-        position: Position | None = Position()
+        position: CheckPosition | None = CheckPosition()
         while position is not None:
             work = partial(self._check_page, position=position, force=force, dry_run=dry_run)
             position = self._run_batch(Lane.CHECK, work, is_read_only=dry_run)
@@ -150,7 +150,7 @@ class Builder:
 
         This also finds a batch size that keeps to the limits of a transaction.
         """
-        max_size = _LIVE_BATCH_SIZE if lane is Lane.LIVE else _BACKGROUND_BATCH_SIZE
+        max_size = _LIVE_BATCH_SIZE if lane in LIVE_LANES else _BACKGROUND_BATCH_SIZE
         size = self._batch_sizes.get(lane, max_size)
         begin = self.database.begin if is_read_only else self.lock
         row_error = None
@@ -216,7 +216,7 @@ class Builder:
 
         forced = set(map(parse, values_by_source[FORCED_ROW]))
         ledger = Ledger(self.database, self.publication, connection)
-        differences = ledger.compare(list(keys), forced=forced, is_live=lane is Lane.LIVE)
+        differences = ledger.compare(list(keys), forced=forced, lane=lane)
         self._record_failure(connection, lane, FORCED_ROW if forced else ROW, differences.failures)
         ledger.apply(differences)
         self._count(differences)
@@ -233,9 +233,8 @@ class Builder:
             return []
 
         ids = [str(marker.marker_id) for marker in markers]
-        if (
-            dialect_of(connection) is MYSQL
-        ):  # With IN, it may scan the lane, and wait for a writer's uncommitted marker.
+        if dialect_of(connection) is MYSQL:
+            # With IN, it may scan the lane, and wait for a writer's uncommitted marker.
             sql = f"""
                 DELETE m FROM (SELECT {" AS id UNION ALL SELECT ".join(ids)} AS id) AS taken
                 STRAIGHT_JOIN pillarbox_marker m FORCE INDEX (PRIMARY) ON {in_lane} AND marker_id = taken.id
@@ -305,13 +304,13 @@ class Builder:
         if len(requests) == _LIVE_BATCH_SIZE:
             self.request_check(connection)
         elif requests:
-            self.mark(connection, Lane.CHECK, ROW, [json.dumps(Position())])
+            self.mark(connection, Lane.CHECK, ROW, [json.dumps(CheckPosition())])
         return bool(requests)
 
     def _continue_check(self, connection: Connection, size: int, error: Exception | None) -> bool:
         markers = self._take_markers(connection, Lane.CHECK, 1)
         for marker in markers:
-            position = self._check_page(connection, size, error, position=Position(*json.loads(marker.key)))
+            position = self._check_page(connection, size, error, position=CheckPosition(*json.loads(marker.key)))
             if position is not None:
                 self.mark(connection, Lane.CHECK, ROW, [json.dumps(position)])
         return bool(markers)
@@ -322,10 +321,10 @@ class Builder:
         size: int,
         error: Exception | None,
         *,
-        position: Position,
+        position: CheckPosition,
         force: bool = False,
         dry_run: bool = False,
-    ) -> Position | None:
+    ) -> CheckPosition | None:
         """Compare the next rows with the ledger. Return the next position, or None at the end."""
         publication = self.publication
         ledger = Ledger(self.database, publication, connection)
@@ -353,7 +352,7 @@ class Builder:
         if len(page) == size:
             return position._replace(after=str(page[-1]))
         if not position.in_ledger:
-            return Position(in_ledger=True)
+            return CheckPosition(in_ledger=True)
 
         if not dry_run:
             sql = f"UPDATE pillarbox_publication SET checked_at = {clock.now(connection)} WHERE publication = ?"

@@ -7,6 +7,7 @@ import json
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
+from functools import cached_property
 from itertools import groupby
 from typing import Any, Final, NamedTuple
 from uuid import UUID
@@ -17,6 +18,7 @@ from sqlalchemy import Connection
 from pillarbox.core.outbox.drafts import MAX_TRANSACTION_BYTES, SizeLimits
 from pillarbox.core.rows.publication import Publication, RowDatabase
 from pillarbox.db.dialects import POSTGRES, dialect_of
+from pillarbox.db.markers import LIVE_LANES, Lane
 from pillarbox.db.raw_sql import encode_json, execute, placeholders
 from pillarbox.db.triggers import digest
 from pillarbox.errors import UnpublishableWriteError
@@ -92,8 +94,8 @@ class Ledger:
         self._publication = publication
         self._connection = connection
 
-    def compare(self, keys: Sequence[Any], *, forced: Collection[Any] = (), is_live: bool = False) -> Differences:
-        """Read the rows and build their events. The rows in ``forced`` count as changed."""
+    def compare(self, keys: Sequence[Any], *, forced: Collection[Any] = (), lane: Lane = Lane.CHECK) -> Differences:
+        """Read the rows of keys from this lane, and build their events. The rows in ``forced`` count as changed."""
         differences = Differences()
         if not keys:
             return differences
@@ -105,8 +107,8 @@ class Ledger:
             for key in keys:
                 text = str(key)
                 old = entries.get(text)
+                change = None
                 try:
-                    change: Change | None
                     if key in rows:
                         change = self._build(key, rows[key], with_deletion=with_deletion)
                     else:
@@ -115,7 +117,13 @@ class Ledger:
                     raise
                 except Exception as error:  # noqa: BLE001 - `to_event` can raise anything, and the caller records it.
                     differences.failures[text] = error
-                    continue
+
+                # A copy may know the key's earlier row by another column, such as a public ID.
+                stored = old.deletion if old is not None and key in rows else None
+                is_same = change is not None and change.entry is not None and change.entry.deletion == stored
+                if stored is not None and not is_same and (lane is Lane.DELETED or key in self._deleted_keys):
+                    differences.changes.append(_decode(text, stored))
+                    old = None
 
                 if change is None:
                     continue
@@ -126,10 +134,16 @@ class Ledger:
                 else:
                     unchanged[old.event_id] = key, change
 
-            if is_live and unchanged:
+            if lane in LIVE_LANES and unchanged:
                 differences.changes += self._find_overwritten(unchanged)
 
         return differences
+
+    @cached_property
+    def _deleted_keys(self) -> set[Any]:
+        """The keys whose deletion still has a marker. Read after the rows, they include each one that those reflect."""
+        sql = f"SELECT row_key FROM pillarbox_marker WHERE publication = ? AND lane = {Lane.DELETED:d}"
+        return set(map(self._publication.parse_key, self._execute(sql, self._publication.name).scalars()))
 
     def _find_overwritten(self, unchanged: dict[str, tuple[Any, Change]]) -> list[Change]:
         """Return the unchanged rows for which other code has added a later event, given the ID of the ledger's event.

@@ -297,9 +297,23 @@ class _ModelPublication(Publication):
         if self._queries:
             named = {quoted or plain for sql in self._queries for quoted, plain in _TABLE_IN_QUERY.findall(sql)}
             tables = {model._meta.db_table for model in apps.get_models(include_auto_created=True)} - {_CONTENT_TYPES}
-            followed = [lookup for lookup in _list_followed(row, [row]) if not self.is_declared(lookup)]
+            followed = dict.fromkeys(each for each in self._list_followed(row, "", [row]) if not self.is_declared(each))
             self.refuse_undeclared(named & tables, followed)
         return returned
+
+    def _list_followed(self, row: Any, prefix: str, visited: list[Any]) -> Iterator[str]:
+        """Yield the single relations that are loaded, also behind declared collections. Their table may be declared."""
+        for name, field in _find_relations(type(row)).items():
+            lookup = prefix + name
+            if field.one_to_many or field.many_to_many:
+                for item in getattr(row, name).all() if self.is_declared(lookup) else ():  # These rows are prefetched.
+                    yield from self._list_followed(item, lookup + self.SEPARATOR, [*visited, item])
+            elif field.is_cached(row) and field.related_model._meta.db_table != _CONTENT_TYPES:
+                related = field.get_cached_value(row)
+                is_parent = getattr(field.remote_field, "parent_link", False)
+                if related is not None and not is_parent and not any(related is each for each in visited):
+                    yield lookup
+                    yield from self._list_followed(related, lookup + self.SEPARATOR, [*visited, related])
 
     def describe_deleted(self, key: Any) -> object:
         self._is_row_deleted = True
@@ -341,17 +355,3 @@ def _list_steps(model: Any, field: Any) -> list[Any]:
     """Return the joins of a relation. An inherited relation starts at the parent's table."""
     owner = field.path_infos[0].from_opts.concrete_model
     return [*model._meta.concrete_model._meta.get_path_to_parent(owner), *field.path_infos]
-
-
-def _list_followed(row: Any, visited: list[Any]) -> Iterator[str]:
-    """Yield the foreign keys and one-to-one relations that are loaded. They may lead to a table that is declared."""
-    for name, field in _find_relations(type(row)).items():
-        is_single = field.many_to_one or field.one_to_one
-        if not is_single or not field.is_cached(row) or field.related_model._meta.db_table == _CONTENT_TYPES:
-            continue
-
-        related = field.get_cached_value(row)
-        is_parent = getattr(field.remote_field, "parent_link", False)
-        if related is not None and not is_parent and not any(related is each for each in visited):
-            yield name
-            yield from (f"{name}__{rest}" for rest in _list_followed(related, [*visited, related]))

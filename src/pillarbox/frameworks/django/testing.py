@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
+from contextlib import closing, contextmanager
 from datetime import UTC, datetime
 from typing import Any
 
+from asgiref.sync import sync_to_async
+from django.core.exceptions import SynchronousOnlyOperation
 from django.db import connections, transaction
 
 from pillarbox.core.consumer import Consumer
@@ -90,6 +93,30 @@ class DjangoRecorder(OutboxRecorder):
 
 
 def _build_row_events() -> None:
+    try:
+        _build_in_each_database()
+    except SynchronousOnlyOperation:
+        _wait_for_sync_thread(_build_in_each_database)
+
+
+def _wait_for_sync_thread(work: Callable[[], None]) -> None:
+    """Run ``work`` in the thread that has an async test's connections. This blocks the test's loop."""
+    outcome = Future[None]()
+
+    def run() -> None:
+        try:
+            work()
+        except BaseException as error:  # noqa: BLE001 - The caller raises it.
+            outcome.set_exception(error)
+        else:
+            outcome.set_result(None)
+
+    with closing(sync_to_async(run)()) as call:
+        call.send(None)  # The coroutine's first step hands `run` to that thread.
+        outcome.result()
+
+
+def _build_in_each_database() -> None:
     """Build the events of published models, in each database that the test may use and has not broken."""
     for alias in conf.current().databases if list_declarations() else ():
         try:

@@ -1,11 +1,12 @@
 """The builder turns each committed change of a SQLAlchemy model into an event."""
 
 import asyncio
+import json
 from collections.abc import Callable
 from uuid import UUID, uuid4
 
 import pytest
-from sqlalchemy import CHAR, Date, Enum, String, TypeDecorator, Uuid, event, func, insert, select, text
+from sqlalchemy import CHAR, Date, Enum, Integer, String, TypeDecorator, Uuid, event, func, insert, select, text
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, object_session, with_loader_criteria
 
@@ -277,6 +278,45 @@ def test_each_key_type_works_and_a_deletion_keeps_other_columns(
     deletion = recorder.one("deleted")
     assert (deletion.payload, deletion.key) == ("A-1", f"items:{key}")
     item_class.metadata.drop_all(engine)
+    engine.dispose()
+
+
+REPLACE_ITEM = ("DELETE FROM items", "INSERT INTO items VALUES (1, 'B')")
+
+
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+@pytest.mark.parametrize(
+    ("statements", "first_lane", "expected"),
+    [
+        (REPLACE_ITEM, Lane.DELETED, [("deleted", "A"), ("changed", "B")]),
+        (REPLACE_ITEM, Lane.LIVE, [("deleted", "A"), ("changed", "B")]),
+        (("DELETE FROM items", "INSERT INTO items VALUES (1, 'A')"), Lane.DELETED, []),
+        (("UPDATE items SET public_id = 'B'",), Lane.LIVE, [("changed", "B")]),
+        (
+            ("INSERT INTO items VALUES (2, 'A')", "DELETE FROM items WHERE id = 1"),
+            Lane.BACKFILL,
+            [("deleted", "A"), ("changed", "A")],
+        ),
+    ],
+    ids=["reused key", "reused during a batch", "same row", "no deletion", "moved public ID"],
+)
+def test_a_row_is_deleted_from_the_copy_before_another_takes_its_key_or_public_id(
+    database_url: str, statements: tuple[str, ...], first_lane: Lane, expected: list[tuple[str, str]]
+) -> None:
+    engine, box, item_class = declare(database_url, Integer)
+    item_class.metadata.create_all(engine)
+    builder = create_builder(box, engine)
+    for transaction in (["INSERT INTO items VALUES (1, 'A')"], statements):
+        builder.build_all()
+        with engine.begin() as connection:
+            for statement in transaction:
+                connection.execute(text(statement))
+
+    builder.build(first_lane)
+    builder.build_all()
+    with engine.connect() as connection:
+        events = connection.execute(text("SELECT event_type, payload FROM pillarbox_event ORDER BY id")).all()
+    assert [(kind, json.loads(bytes(payload))) for kind, payload in events] == [("changed", "A"), *expected]
     engine.dispose()
 
 

@@ -22,7 +22,7 @@ def check_publications(facts: Facts) -> Iterator[Finding]:
 
         if publication.failures:
             count = len(publication.failures)
-            examples = [f"{key}: {error}" for key, error in publication.failures.items()][:_MAX_EXAMPLES]
+            examples = [f"pk={key}: {error}" for key, error in publication.failures.items()][:_MAX_EXAMPLES]
             yield Finding(
                 cause="rows-failing",
                 severity="critical",
