@@ -42,7 +42,10 @@ class ImplicitCommitError(TransactionError, code="PB-023"):
 class UnsafeSavepointError(TransactionError, code="PB-024"):
     """SQLite's driver has not begun a transaction, so releasing the SAVEPOINT would commit the event by itself."""
 
-    fix = "Create the engine with pillarbox.sqlite_engine(url), or call pillarbox.use_explicit_begin(engine) on yours."
+    fix = (
+        "Create the engine with pillarbox.sqlite_engine(url), or call pillarbox.use_explicit_begin(engine) on yours."
+        " In Django, leave autocommit on, so that atomic() begins the transaction."
+    )
 
 
 class TransactionTooLargeError(TransactionError, code="PB-025"):
