@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Literal
 
 from pillarbox.support.process.dependencies import private_api
 
 
 @private_api("Django", "detect a missing atomic() block in a TestCase")
-def is_test_case_block(block: Any) -> bool:
-    """Return True if a TestCase has opened this ``atomic`` block."""
-    return bool(block._from_testcase)
+def find_block_owner(db: Any, index: int = -1) -> Literal["application", "test case"] | None:
+    """Return who has opened an ``atomic`` block, by default the innermost one. Return None outside all blocks."""
+    if not db.atomic_blocks:
+        return None
+    return "test case" if db.atomic_blocks[index]._from_testcase else "application"

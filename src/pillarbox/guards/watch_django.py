@@ -19,7 +19,7 @@ from pillarbox.errors import TransactionAbortedError
 from pillarbox.guards import rules
 from pillarbox.guards.adding.still_open import was_rolled_back_by_server
 from pillarbox.guards.history import After, History, WatchedConnection
-from pillarbox.guards.private_django import is_test_case_block
+from pillarbox.guards.private_django import find_block_owner
 from pillarbox.guards.statement import read_statement
 from pillarbox.support import faultpoints
 
@@ -75,7 +75,7 @@ def is_atomic(db: Any) -> bool:
 
     The block that a TestCase opens does not count, because it does not exist in production.
     """
-    return bool(db.atomic_blocks) and not is_test_case_block(db.atomic_blocks[-1])
+    return find_block_owner(db) == "application"
 
 
 def can_commit_alone(db: Any) -> bool:
@@ -94,7 +94,7 @@ def watch(db: Any) -> WatchedConnection:
         watch_connection(db)
 
     watched: _Watched = db.pillarbox_watched
-    is_between_transactions = db.autocommit or (bool(db.atomic_blocks) and not is_atomic(db))
+    is_between_transactions = db.autocommit or find_block_owner(db) == "test case"
     if is_between_transactions != watched.is_between_transactions:
         watched.history, watched.is_between_transactions = History(), is_between_transactions
     return watched

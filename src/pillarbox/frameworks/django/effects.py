@@ -11,7 +11,7 @@ from sqlalchemy import Engine
 from pillarbox.effects import Effects
 from pillarbox.frameworks.django import conf, engines
 from pillarbox.frameworks.django.transactions import atomic_engine
-from pillarbox.guards.private_django import is_test_case_block
+from pillarbox.guards.private_django import find_block_owner
 from pillarbox.support import test_mode
 
 
@@ -50,7 +50,7 @@ def _choose_engine(alias: str) -> Engine:
     if test_mode.is_enabled():
         db: Any = connections[alias]
         _require_test_database(db)
-        is_in_test_case = db.atomic_blocks and is_test_case_block(db.atomic_blocks[0])
+        is_in_test_case = find_block_owner(db, 0) == "test case"
         if is_in_test_case or (db.vendor == "sqlite" and db.is_in_memory_db()):
             return atomic_engine(alias)
 

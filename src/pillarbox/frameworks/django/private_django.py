@@ -2,11 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from functools import partial
+from typing import Any, Final
 
 from pillarbox.support.process.dependencies import private_api
+
+_CALLBACKS: Final = "run a handler's on_commit callbacks safely"
+
+
+@private_api("Django", "detect an atomic() block that a handler has left open")
+def count_atomic_blocks(db: Any) -> int:
+    return len(db.atomic_blocks)
+
+
+@private_api("Django", _CALLBACKS)
+def count_commit_callbacks(db: Any) -> int:
+    return len(db.run_on_commit)
+
+
+@private_api("Django", _CALLBACKS)
+def wrap_commit_callbacks(db: Any, run: Callable[[Callable[[], object]], None], *, start: int) -> None:
+    """Make the commit pass each ``on_commit`` callback from this position on to ``run``, instead of calling it."""
+    callbacks = db.run_on_commit[start:]
+    db.run_on_commit[start:] = [(savepoints, partial(run, function), False) for savepoints, function, _ in callbacks]
 
 
 @contextmanager
