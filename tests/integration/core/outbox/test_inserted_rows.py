@@ -81,6 +81,7 @@ def test_each_event_gets_a_row_for_each_of_its_destinations(
         stored = connection.execute(select(outbox_event).order_by(outbox_event.c.id)).all()
         ready = read_deliveries(connection, outbox_ready)
         parked = read_deliveries(connection, outbox_parked, "state", "attempts", "due_at", "destination_hash")
+        connection.rollback()
 
     for row, event in zip(stored, events, strict=True):
         assert (row.event_type, row.event_key, row.payload) == (event.type, event.key, event.payload)
@@ -109,6 +110,7 @@ def test_a_batch_that_needs_several_statements_is_complete_and_in_order(
     with engine.connect() as connection:
         queued = OUTBOX.add_all(connection, events, available_at=available_at)
         deliveries = read_deliveries(connection, outbox_parked if available_at else outbox_ready)
+        connection.rollback()
 
     assert deliveries == list_expected_deliveries(events, queued)
 
@@ -120,5 +122,6 @@ def test_the_row_ids_of_a_batch_may_have_gaps(engine: Engine) -> None:
         connection.execute(text("SET auto_increment_increment = 3"))  # as in a Galera cluster
         queued = OUTBOX.add_all(connection, events)
         deliveries = read_deliveries(connection, outbox_ready)
+        connection.rollback()
 
     assert deliveries == list_expected_deliveries(events, queued)

@@ -14,7 +14,7 @@ from pillarbox import Pillarbox, install, tables
 from pillarbox.db.migrations.scripts import Part
 from pillarbox.errors import ConfigError
 
-SIZES = {"outbox": 19, "inbox": 13}
+SIZES = {"outbox": 22, "inbox": 13}
 
 
 def count_tables(engine: Engine, schema: str | None = None) -> Counter[str]:
