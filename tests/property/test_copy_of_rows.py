@@ -42,7 +42,9 @@ def write(session: Session, rng: random.Random) -> None:
 
 @pytest.mark.matrix("each_case_on_mysql_and_postgres")
 @on_databases("postgres", "mysql", "mariadb", pytest.param("sqlite", marks=pytest.mark.long))
-@pytest.mark.parametrize(("seed", "kills"), [(1, 2), pytest.param(2, 20, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    ("seed", "kills"), [(1, 2), pytest.param(2, 20, marks=[pytest.mark.long, pytest.mark.timeout(600)])]
+)
 def test_the_copy_is_exact_after_random_writes_and_crashes(
     database_url: str, tmp_path: Path, seed: int, kills: int
 ) -> None:
