@@ -76,6 +76,7 @@ class ConsumerContext(ABC):
         self.queue_traits: dict[str, QueueTraits] = {}  # The source updates this whenever it reconnects.
         self.outage = OutageTracker(_log, f"consumer {name}", "its database or broker", self.clock.monotonic)
         self.internal_errors = InternalErrors(name)
+        self.send_heartbeat: Callable[[], None] = lambda: None  # During a run, it does not wait for the next interval.
         self.heartbeat_problem = ""  # Set while the heartbeat thread keeps failing, and so cannot notice a pause.
 
     @property

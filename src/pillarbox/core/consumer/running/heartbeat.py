@@ -68,9 +68,9 @@ def send_heartbeats(runtime: ConsumerContext, *, offers_workers: bool = False) -
 
     with _senders.use(database_key(database), lambda: _Sender(database)) as sender:
         sender.entries.add(entry)
-        sender.wakeup.set()
+        runtime.send_heartbeat = partial(sender.send_now, entry)
         try:
-            entry.started.wait(_WAIT_SECONDS)
+            runtime.send_heartbeat()
             yield
         except Exception as error:
             entry.sampler.fatal_error = _describe(error)
@@ -290,6 +290,12 @@ class _Sender:
         self._watch_at = 0.0
         self._thread = create_thread(target=self._run, name="pillarbox-consumer-heartbeat", daemon=True)
         self._thread.start()
+
+    def send_now(self, entry: _Entry) -> None:
+        """Write a heartbeat, and wait a short time for that."""
+        entry.started.clear()
+        self.wakeup.set()
+        entry.started.wait(_WAIT_SECONDS)
 
     def close(self) -> None:
         self._is_closed = True
