@@ -20,7 +20,7 @@ from nats.js import JetStreamManager
 from pika.adapters.blocking_connection import BlockingChannel
 from sqlalchemy import create_engine
 
-from pillarbox.brokers.database.topics import Topics
+from pillarbox.brokers.database.sql.topics import Topics
 from pillarbox.db.migrations.install import install
 from services import access
 

@@ -24,7 +24,7 @@ from bench.counters import difference
 from bench.network_delay import delayed
 from bench.runs import Summary
 from pillarbox import Event, Outbox, Pillarbox, Received, install, relay_for
-from pillarbox.core.inbox.deduplication_sql import insert_records
+from pillarbox.core.inbox.sql.records import insert_records
 from services import access
 from services.own_mysql import own_mysql
 from services.own_postgres import own_postgres

@@ -10,7 +10,7 @@ from prometheus_client import Metric
 from docs_build.paths import ROOT
 from docs_build.reference.descriptions import require
 from docs_build.reference.markdown import code_list, prose, table
-from pillarbox.ops.queries.snapshot import Backlog
+from pillarbox.ops.sql.snapshot import Backlog
 from pillarbox.ops.status.diagnose import runbooks
 from pillarbox.ops.telemetry import metrics
 from pillarbox.ops.telemetry.backlog import BacklogReading

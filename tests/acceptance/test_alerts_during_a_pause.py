@@ -46,7 +46,7 @@ def test_a_pause_neither_pages_nor_autoscales(
             Outbox().add_all(connection, events, to=harness.source)
         wait_until(lambda: relay.stats.sent == total, WAIT)
 
-    monkeypatch.setattr("pillarbox.core.inbox.heartbeats.INTERVAL_SECONDS", 0.1)
+    monkeypatch.setattr("pillarbox.core.inbox.sql.heartbeats.INTERVAL_SECONDS", 0.1)
     monkeypatch.setattr("pillarbox.ops.status.subscriptions.CACHE_SECONDS", 0.0)
     doctor = DoctorHarness(database_url)
     request.addfinalizer(doctor.engine.dispose)

@@ -11,10 +11,10 @@ import pytest
 from rich.console import ConsoleDimensions
 
 from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy, install, relay_for
-from pillarbox.core.relay.repair.failures import FailureFilter
+from pillarbox.core.relay.sql.repair.failures import FailureFilter
 from pillarbox.db.connections.engines import create_own_engine
-from pillarbox.ops.queries.failures import ConsumerOwner, Failures
 from pillarbox.ops.repair.plan import make_plan
+from pillarbox.ops.sql.failures import ConsumerOwner, Failures
 from pillarbox.support.config import Config
 from pillarbox.wiring.databases import open_tables
 from tests.support.cli.incidents import until
@@ -85,7 +85,7 @@ def test_dead_letters_are_listed_filtered_grouped_and_shown(shop: Shop, run: Run
 @pytest.mark.long
 @on_servers
 def test_pages_contain_each_dead_letter_once(shop: Shop, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pillarbox.ops.queries.consumer_failures.PAGE_SIZE", 3)
+    monkeypatch.setattr("pillarbox.ops.sql.consumer_failures.PAGE_SIZE", 3)
     for batch in range(4):  # The events of one batch can have the same time.
         shop.park(*(parked_event(f"e-{batch}-{n}", None, "KeyError: 1") for n in range(batch + 2)))
     pages = [listed(run, "--limit", "4")]

@@ -11,10 +11,10 @@ import pytest
 from sqlalchemy import Connection, NullPool, create_engine
 
 from pillarbox import Consumer, Received
-from pillarbox.core.inbox import heartbeats
+from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.db.schema import inbox_consumer
 from pillarbox.errors import PillarboxError
-from pillarbox.ops.queries import consumer_health
+from pillarbox.ops.sql import consumer_health
 from pillarbox.ops.status import missed_events, subscriptions
 from pillarbox.ops.status.diagnose import consumers
 from pillarbox_lab.brokers import open_publisher

@@ -1,7 +1,7 @@
 """`pillarbox prune --part inbox` removes old inbox records."""
 
-from pillarbox.core.inbox import heartbeats
-from pillarbox.core.inbox.deduplication_sql import insert_records
+from pillarbox.core.inbox.sql import heartbeats
+from pillarbox.core.inbox.sql.records import insert_records
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.dashboard.audit import read_inbox_entries

@@ -17,7 +17,7 @@ from sqlalchemy import Engine, NullPool, create_engine, insert, select, update
 from pillarbox import Consumer, Event, Outbox, Received, install, relay_for
 from pillarbox.brokers.rabbitmq.names import queue_of
 from pillarbox.brokers.rabbitmq.subscriptions import read_subscriptions
-from pillarbox.core.inbox import heartbeats
+from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.db.schema import inbox_consumer, inbox_event
 from pillarbox_lab.conformance.consumer_harness import make_message
 from services.waiting import wait_until

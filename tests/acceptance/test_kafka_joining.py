@@ -10,7 +10,7 @@ from sqlalchemy import Engine, NullPool, create_engine
 
 from pillarbox import install
 from pillarbox.brokers.kafka.source import KafkaSource
-from pillarbox.core.inbox import heartbeats
+from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.ops.status.diagnose import consumers as consumer_findings

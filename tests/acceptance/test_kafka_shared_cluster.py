@@ -12,7 +12,7 @@ from starlette.testclient import TestClient
 from pillarbox import Pillarbox
 from pillarbox.brokers.kafka.child_process import query_in_child
 from pillarbox.ops.dashboard import Dashboard, User
-from pillarbox.ops.queries import consumer_health
+from pillarbox.ops.sql import consumer_health
 from pillarbox.ops.status import subscriptions
 from pillarbox.ops.status.diagnose import consumers
 from services.access import unique

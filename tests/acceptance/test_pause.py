@@ -17,9 +17,9 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from pillarbox import Consumer, Received
 from pillarbox.core.consumer.running import heartbeat
-from pillarbox.core.inbox import heartbeats, pauses
-from pillarbox.db.queries.audit_log import delete_old_entries
+from pillarbox.core.inbox.sql import heartbeats, pauses
 from pillarbox.db.schema import inbox_audit, inbox_consumer
+from pillarbox.db.sql.audit_log import delete_old_entries
 from pillarbox.errors import ConfigError, DatabaseUnavailableError
 from pillarbox.ops.status.wiring import collect_backlog
 from pillarbox.ops.telemetry.backlog import BacklogReading
@@ -82,7 +82,7 @@ class Service:
 
 @pytest.fixture(autouse=True)
 def quick_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pillarbox.core.inbox.heartbeats.INTERVAL_SECONDS", 0.1)
+    monkeypatch.setattr("pillarbox.core.inbox.sql.heartbeats.INTERVAL_SECONDS", 0.1)
     monkeypatch.setattr("pillarbox.core.consumer.running.heartbeat.WATCH_SECONDS", 0.1)
 
 

@@ -12,10 +12,10 @@ from confluent_kafka.admin import AdminClient
 from sqlalchemy.orm import Session
 
 from pillarbox import Inbox
-from pillarbox.db.queries import events
-from pillarbox.ops.queries import inbox as inbox_sql
+from pillarbox.db.sql import events
 from pillarbox.ops.search.reconcile import Scope, reconcile
 from pillarbox.ops.search.wiring import open_systems
+from pillarbox.ops.sql import inbox as inbox_sql
 from pillarbox.support.config import Config
 from tests.support.cli.pipeline import KAFKA, PAIRS, QUERIES, RABBITMQ, Pipeline
 from tests.support.cli.processes import COMMAND, Cli, environment

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from pillarbox import Event, Outbox, Topic
-from pillarbox.brokers.database.topics import Topics
+from pillarbox.brokers.database.sql.topics import Topics
 from pillarbox.db.connections.engines import create_own_engine
 from tests.support.cli.endpoints import HTTP_ON_ANY_PORT, metric
 from tests.support.cli.processes import Cli

@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 from starlette.testclient import TestClient
 
 from pillarbox import Consumer, Event, Outbox, Received, install, relay_for
-from pillarbox.core.inbox import heartbeats
+from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.ops.dashboard import Dashboard
 from pillarbox.ops.status.wiring import open_monitor
 from pillarbox.support.config import Config

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from sqlalchemy import NullPool, create_engine
 
-from pillarbox.core.inbox import pauses
+from pillarbox.core.inbox.sql import pauses
 from pillarbox_lab.ports import free_port
 from tests.support.cli.pipeline import PAIRS, Pipeline
 from tests.support.cli.processes import Cli, Inline

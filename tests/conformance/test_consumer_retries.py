@@ -16,7 +16,7 @@ from pillarbox import Consumer, Received, RetryPolicy, install
 from pillarbox.core.consumer.background import BackgroundConsumers
 from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.core.consumer.running.loop import ConsumerLoop
-from pillarbox.core.inbox.parking import hash_key
+from pillarbox.core.inbox.sql.parking import hash_key
 from pillarbox.db.schema import inbox_hold, inbox_parked
 from pillarbox.errors import HandlerMovedError, RetryLaterError
 from pillarbox_lab.conformance.consumer_harness import WAIT, BrokerUnderTest, ConsumerHarness, Thing, write_effect

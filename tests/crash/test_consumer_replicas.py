@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from pillarbox.core.inbox import heartbeats
+from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_harness import BrokerUnderTest, ConsumerHarness

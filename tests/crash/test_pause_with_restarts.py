@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 from sqlalchemy import select
 
-from pillarbox.core.inbox import heartbeats
+from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.db.schema import inbox_hold
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 from services.access import unique

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox.brokers.database.topics import Topics
+from pillarbox.brokers.database.sql.topics import Topics
 from services.access import unique
 from services.waiting import wait_until
 from tests.support.programs.poisoned_relay import relay

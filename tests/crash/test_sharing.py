@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 import pytest
 from sqlalchemy import select
 
-from pillarbox.core.inbox import parking
-from pillarbox.core.inbox.usage import read_usage
+from pillarbox.core.inbox.sql import parking
+from pillarbox.core.inbox.sql.usage import read_usage
 from pillarbox.db.schema import inbox_hold
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 from services.waiting import wait_until

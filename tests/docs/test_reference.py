@@ -14,8 +14,8 @@ from docs_build.paths import DOCS
 from docs_build.reference import render_pages, settings
 from docs_build.reference.descriptions import MissingDescriptionError
 from pillarbox.cli.exit_codes import ExitCode
-from pillarbox.db.queries.states import STATE_NAMES
 from pillarbox.db.schema import archive_metadata, inbox_metadata, outbox_metadata
+from pillarbox.db.sql.states import STATE_NAMES
 from pillarbox.ops.doctor.runner import CHECKS
 from pillarbox.ops.status.diagnose import runbooks
 from pillarbox.support.config import FLAGS, environment_variable, setting_keys

@@ -3,7 +3,7 @@
 The CLI, the dashboard and the metrics all use this package, so they always report the same facts.
 """
 
-from pillarbox.core.retention.archive import ArchivedEvent
+from pillarbox.core.retention.sql.archive import ArchivedEvent
 from pillarbox.ops.repair.dead_letters import AuditRecord, DeadLetter, DeadLetterDetails, DeadLetters
 
 __all__ = ["ArchivedEvent", "AuditRecord", "DeadLetter", "DeadLetterDetails", "DeadLetters"]

@@ -34,7 +34,7 @@ def create_delays(config: Config) -> ConsumerDelays:
 
 def create_pruner(config: Config, relay_id: str, database_broker: Location | None) -> BackgroundPruner | None:
     """Create a relay's pruner, unless the settings turn it off. It also prunes ``database_broker``, if given."""
-    from pillarbox.brokers.database import maintenance
+    from pillarbox.brokers.database.sql import maintenance
     from pillarbox.core.retention.background import BackgroundPruner
 
     if not config.retention.by_relay:

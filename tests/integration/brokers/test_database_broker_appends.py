@@ -16,10 +16,10 @@ from sqlalchemy import Connection, NullPool, create_engine
 
 from pillarbox import install
 from pillarbox.brokers.database import publisher as publisher_module
-from pillarbox.brokers.database import topics as topics_module
 from pillarbox.brokers.database.connection import BrokerDatabase, OutboxDatabase, query
 from pillarbox.brokers.database.publisher import DatabasePublisher
-from pillarbox.brokers.database.topics import (
+from pillarbox.brokers.database.sql import topics as topics_module
+from pillarbox.brokers.database.sql.topics import (
     PARTITIONS,
     NewRecord,
     Topics,

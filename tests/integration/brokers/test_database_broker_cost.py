@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import Connection, Engine, create_engine, event
 
 from pillarbox import Event, Pillarbox, Received
-from pillarbox.brokers.database.topics import Topics
+from pillarbox.brokers.database.sql.topics import Topics
 from pillarbox.core.consumer.running import polling
 from services.waiting import wait_until
 from tests.support.deadlines import FOREVER

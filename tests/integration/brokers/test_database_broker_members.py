@@ -12,10 +12,10 @@ import pytest
 from sqlalchemy import Connection
 
 from pillarbox import install
-from pillarbox.brokers.database import group
 from pillarbox.brokers.database.connection import BrokerDatabase
-from pillarbox.brokers.database.group import Assignment, GroupMember
-from pillarbox.brokers.database.topics import PARTITIONS, NewRecord, append, lock_partitions
+from pillarbox.brokers.database.sql import group
+from pillarbox.brokers.database.sql.group import Assignment, GroupMember
+from pillarbox.brokers.database.sql.topics import PARTITIONS, NewRecord, append, lock_partitions
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.partitions import hash_of
 from tests.support.deadlines import FOREVER

@@ -11,8 +11,8 @@ from sqlalchemy import make_url
 
 from pillarbox import Consumer, install
 from pillarbox.brokers.rabbitmq.source import RabbitSource
-from pillarbox.core.inbox import heartbeats
-from pillarbox.core.inbox.fetch_leases import LeaseOwner
+from pillarbox.core.inbox.sql import heartbeats
+from pillarbox.core.inbox.sql.fetch_leases import LeaseOwner
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.connections.sharing import shared_pool
 from pillarbox.errors import UnsuitableSourceError

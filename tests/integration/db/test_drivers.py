@@ -6,10 +6,10 @@ from types import ModuleType
 import pytest
 from sqlalchemy import make_url
 
-from pillarbox.core.relay.repair.failures import FailureFilter
+from pillarbox.core.relay.sql.repair.failures import FailureFilter
 from pillarbox.core.relay.store import SettleResult
 from pillarbox.events.destination import Destination
-from pillarbox.ops.queries.facts import count_deliveries
+from pillarbox.ops.sql.facts import count_deliveries
 from tests.support.outbox.sql_outbox import SqlOutbox
 from tests.support.relay.dead_letters import replay_matching
 from tests.support.store.harness import event, park

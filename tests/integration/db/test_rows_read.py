@@ -15,11 +15,11 @@ from sqlalchemy.exc import OperationalError
 
 from pillarbox import install
 from pillarbox.cli.app import SECTIONS
-from pillarbox.core.inbox.deduplication_sql import find_applied
-from pillarbox.core.retention.archive import create_archive
+from pillarbox.core.inbox.sql.records import find_applied
+from pillarbox.core.retention.sql.archive import create_archive
 from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.queries.event_rows import find_queued_ids
+from pillarbox.db.sql.event_rows import find_queued_ids
 from tests.support.cli.fixtures import inline as inline
 from tests.support.cli.processes import Inline
 from tests.support.rows_read.history import BACKLOG_START, LAST_ROW_ID, PARKED_EVENTS, SIZE, STATES, History, uuid_of
@@ -49,17 +49,17 @@ SMALL_TABLES = {
 }
 
 WINDOWS = {
-    "core.relay.repair.failures._MAX_ROWS_SCANNED": 500,
-    "core.relay.repair.failures.PAGE_SIZE": 200,
-    "core.retention.inbox_selection.PAGE_SIZE": 500,
+    "core.relay.sql.repair.failures._MAX_ROWS_SCANNED": 500,
+    "core.relay.sql.repair.failures.PAGE_SIZE": 200,
+    "core.retention.sql.inbox_selection.PAGE_SIZE": 500,
     "core.relay.sql.parked.SCAN_PAGE_SIZE": 10,
-    "db.queries.audit_log.CLEANUP_WINDOW": 200,
-    "db.queries.backlog.ROWS_READ_PER_END": 10,
-    "db.queries.backlog._DESTINATION_SAMPLE_SIZE": 10,
-    "db.queries.backlog._MAX_STATS_ROWS": 500,
-    "db.queries.events.FIRST_WINDOW_SIZE": 1_000,
-    "db.queries.events._MAX_WINDOW_SIZE": 1_000,
-    "db.queries.orphans.WINDOW_SIZE": 200,
+    "db.sql.audit_log.CLEANUP_WINDOW": 200,
+    "db.sql.backlog.ROWS_READ_PER_END": 10,
+    "db.sql.backlog._DESTINATION_SAMPLE_SIZE": 10,
+    "db.sql.backlog._MAX_STATS_ROWS": 500,
+    "db.sql.events.FIRST_WINDOW_SIZE": 1_000,
+    "db.sql.events._MAX_WINDOW_SIZE": 1_000,
+    "db.sql.orphans.WINDOW_SIZE": 200,
     "ops.dashboard.audit._MAX_REPAIR_ROWS": 200,
     "ops.dashboard.audit._REPAIRS_PER_PAGE": 200,
     "ops.dashboard.previews.MAX_GROUPED": 200,
@@ -67,12 +67,12 @@ WINDOWS = {
     "ops.doctor.sql.commits._MAX_EVENTS": 200,
     "ops.doctor.sql.commits._MAX_PAGES": 5,
     "ops.doctor.sql.tables.SAMPLE_SIZE": 200,
-    "ops.queries.consumer_failures.PAGE_SIZE": 200,
-    "ops.queries.facts.SAMPLE_SIZE": 20,
-    "ops.queries.inbox.SCAN_SIZE": 1_000,
-    "ops.queries.retention.SAMPLE_SIZE": 100,
+    "ops.sql.consumer_failures.PAGE_SIZE": 200,
+    "ops.sql.facts.SAMPLE_SIZE": 20,
+    "ops.sql.inbox.SCAN_SIZE": 1_000,
+    "ops.sql.retention.SAMPLE_SIZE": 100,
     "ops.repair.erase._SCAN_SIZE": 1_000,
-    "brokers.database.maintenance._SCAN_SIZE": 1_000,
+    "brokers.database.sql.maintenance._SCAN_SIZE": 1_000,
     "ops.status.monitor.MAX_COUNTED_RECEIPTS": 500,
 }
 """Smaller values for the constants that limit a sample or a page.
@@ -94,31 +94,31 @@ ONE_HELD_KEY = Allowance(SIZE + MAX_ROWS, "shows an operator how many events one
 ONE_PARTITION = Allowance(SIZE // 2, "reads one partition's parked rows, only while a whole destination is held")
 
 EXCEPTIONS = {
-    "core.inbox.usage:count_retries": ALL_PARKED,
-    "core.inbox.usage:read_usage": ALL_PARKED,
-    "ops.queries.consumer_failures:_count_events": ALL_PARKED,
-    "ops.queries.consumer_failures:search": ALL_PARKED,
-    "ops.queries.parked_health:_estimate_groups": ALL_PARKED,
-    "ops.queries.parked_health:_read_groups": ALL_PARKED,
-    "ops.queries.parked_health:read_page": Allowance(3 * PARKED_EVENTS, "SQLite sorts a consumer's parked events"),
-    "core.inbox.claims:Claimant._select_scheduled": ALL_CONSUMER_HOLDS,
-    "ops.queries.consumer_failures:find_holds": RANKED_HOLDS,
-    "ops.queries.consumer_failures:list_consumers": ALL_CONSUMER_HOLDS,
-    "ops.queries.inbox:list_consumers": ALL_CONSUMER_HOLDS,
-    "core.relay.repair.unsent:replace_errors": ALL_RELAY_HOLDS,
+    "core.inbox.sql.usage:count_retries": ALL_PARKED,
+    "core.inbox.sql.usage:read_usage": ALL_PARKED,
+    "ops.sql.consumer_failures:_count_events": ALL_PARKED,
+    "ops.sql.consumer_failures:search": ALL_PARKED,
+    "ops.sql.parked_health:_estimate_groups": ALL_PARKED,
+    "ops.sql.parked_health:_read_groups": ALL_PARKED,
+    "ops.sql.parked_health:read_page": Allowance(3 * PARKED_EVENTS, "SQLite sorts a consumer's parked events"),
+    "core.inbox.sql.claims:Claimant._select_scheduled": ALL_CONSUMER_HOLDS,
+    "ops.sql.consumer_failures:find_holds": RANKED_HOLDS,
+    "ops.sql.consumer_failures:list_consumers": ALL_CONSUMER_HOLDS,
+    "ops.sql.inbox:list_consumers": ALL_CONSUMER_HOLDS,
+    "core.relay.sql.repair.unsent:replace_errors": ALL_RELAY_HOLDS,
     "core.relay.sql.parked:load_holds": ALL_RELAY_HOLDS,
-    "ops.queries.holds:count_holds": ALL_RELAY_HOLDS,
-    "ops.queries.holds:read_holds": RANKED_HOLDS,
-    "core.relay.repair.failures:count_held": ONE_HELD_KEY,
-    "ops.queries.holds:_count_waiting": ONE_HELD_KEY,
+    "ops.sql.holds:count_holds": ALL_RELAY_HOLDS,
+    "ops.sql.holds:read_holds": RANKED_HOLDS,
+    "core.relay.sql.repair.failures:count_held": ONE_HELD_KEY,
+    "ops.sql.holds:_count_waiting": ONE_HELD_KEY,
     "core.relay.sql.parked:remove_empty_holds": ONE_PARTITION,
     "core.relay.sql.store:SqlStore.read_parked": ONE_PARTITION,
     "core.relay.sql.statements:Statements.read_rows": Allowance(3_500, "SQLite's estimate is too high for wide rows"),
-    "core.relay.repair.redirect:Redirect._iter_rows": Allowance(3 * SIZE, "`redirect` searches all unsent events"),
-    "ops.queries.facts:read_write_rate": Allowance(21_000, "reads the newest 10,000 events, which MySQL counts twice"),
+    "core.relay.sql.repair.redirect:Redirect._iter_rows": Allowance(3 * SIZE, "`redirect` searches all unsent events"),
+    "ops.sql.facts:read_write_rate": Allowance(21_000, "reads the newest 10,000 events, which MySQL counts twice"),
     "ops.repair.erase:_erase_audit_texts": Allowance(SIZE + MAX_ROWS, "`erase` searches the whole audit log"),
     "ops.repair.erase:find_erasure_times": Allowance(SIZE, "`reprocess` reads all erasures from the audit logs"),
-    "core.retention.pruned_period:read_pruned_until": Allowance(SIZE, "`reprocess` reads the prunes of 400 days"),
+    "core.retention.sql.pruned_period:read_pruned_until": Allowance(SIZE, "`reprocess` reads the prunes of 400 days"),
     "ops.repair.prune_preview:preview": Allowance(10 * SIZE, "`prune --dry-run` counts the events in each state"),
 }
 """The functions whose statements may read more than `MAX_ROWS`."""
@@ -176,7 +176,7 @@ def test_every_statement_reads_a_bounded_number_of_rows(
         monkeypatch.setitem(EXCEPTIONS, "ops.repair.prune_preview:preview", counted_twice)
     if is_mariadb and statistics == "outdated":
         all_records = Allowance(4 * SIZE + MAX_ROWS, "MariaDB needs statistics to skip from one consumer to the next")
-        monkeypatch.setitem(EXCEPTIONS, "ops.queries.inbox:list_consumers_with_records", all_records)
+        monkeypatch.setitem(EXCEPTIONS, "ops.sql.inbox:list_consumers_with_records", all_records)
 
     with count_rows(engine, EXCEPTIONS) as meter, closing(Scenario(engine, redis_url, inline)) as scenario:
         try:
@@ -187,8 +187,8 @@ def test_every_statement_reads_a_bounded_number_of_rows(
 
     commands = {name for section in SECTIONS.values() for name in section}
     assert commands - scenario.commands == set(OMITTED_COMMANDS), "run each new command in the scenario"
-    assert meter.largest["core.inbox.usage:read_usage"].rows > MAX_ROWS, "the meter has missed a known scan"
-    task_queries = {"core.relay.sql.broker_registry:_has_tasks", "db.queries.events:read_task_ids"}
+    assert meter.largest["core.inbox.sql.usage:read_usage"].rows > MAX_ROWS, "the meter has missed a known scan"
+    task_queries = {"core.relay.sql.broker_registry:_has_tasks", "db.sql.events:read_task_ids"}
     assert task_queries <= meter.largest.keys(), "the scenario has missed the queries about tasks"
 
 
@@ -219,7 +219,7 @@ def test_the_usual_statements_read_a_bounded_number_of_rows_beside_a_week_of_eve
                 pytest.fail("\n\n".join(excess))
 
     modules = {sender.partition(":")[0] for sender in meter.largest}
-    assert modules >= {"core.outbox.sql.insert", "core.outbox.sql.overtaking", "core.retention.selection"}
+    assert modules >= {"core.outbox.sql.insert", "core.outbox.sql.overtaking", "core.retention.sql.selection"}
     assert (COMBINED_STATEMENTS in meter.largest) == (engine.name == "postgresql")
     pruned_rows = ("event WHERE id = 1", "broker_partition WHERE topic = 'orders' AND first_offset = 0")
     with engine.connect() as connection:
@@ -243,7 +243,7 @@ def test_checking_scattered_events_for_pruning_reads_a_bounded_number_of_rows(en
     own_engine.dispose()
 
     assert queued_ids == set(ids) - set(sent_ids)
-    assert meter.largest["db.queries.event_rows:find_queued_ids"].rows <= MAX_ROWS
+    assert meter.largest["db.sql.event_rows:find_queued_ids"].rows <= MAX_ROWS
 
 
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
@@ -263,7 +263,7 @@ def test_finding_many_inbox_records_reads_a_bounded_number_of_rows_with_outdated
     own_engine.dispose()
 
     assert applied_ids == {str(number) for number in range(1, 100)}
-    assert meter.largest["core.inbox.deduplication_sql:_execute"].rows <= MAX_ROWS
+    assert meter.largest["core.inbox.sql.records:_execute"].rows <= MAX_ROWS
 
 
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)

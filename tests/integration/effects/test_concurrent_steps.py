@@ -14,7 +14,7 @@ from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy
-from pillarbox.core.inbox.operator_actions import Operator, act
+from pillarbox.core.inbox.sql.operator_actions import Operator, act
 from pillarbox.effects import Effects
 from pillarbox.errors import ConfigError, EffectRefusedError
 from pillarbox_lab.conformance.consumer_harness import make_message

@@ -12,9 +12,9 @@ from sqlalchemy.orm import Session
 from pillarbox import Event, Inbox, Outbox, sqlite_engine
 from pillarbox.db import clock
 from pillarbox.effects import SAME_KEY, Effects, Lookup
-from pillarbox.effects import sql as effects_sql
 from pillarbox.effects.calls import idempotency_key
-from pillarbox.effects.sql import delete_expired_effects
+from pillarbox.effects.sql import records as effects_sql
+from pillarbox.effects.sql.records import delete_expired_effects
 from pillarbox.errors import (
     ConfigError,
     EffectInDoubtError,

@@ -27,9 +27,9 @@ from pillarbox import Consumer, Event, Exchange, Pillarbox, RelaySettings, error
 from pillarbox.brokers import Confirmed, Publisher, PublisherCapabilities, Unavailable
 from pillarbox.brokers.ordering import publish_one_by_one
 from pillarbox.brokers.tasks.discovery import load_applications
-from pillarbox.core.inbox.deduplication_sql import insert_records
-from pillarbox.core.relay.repair.redirect import Redirect
+from pillarbox.core.inbox.sql.records import insert_records
 from pillarbox.core.relay.sql.broker_registry import read_task_brokers
+from pillarbox.core.relay.sql.repair.redirect import Redirect
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.migrations.install import install
 from pillarbox.events.destination import Destination

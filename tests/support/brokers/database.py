@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from contextlib import closing
 
 from pillarbox.brokers.database.publisher import DatabasePublisher
-from pillarbox.brokers.database.topics import NewRecord, Topics
+from pillarbox.brokers.database.sql.topics import NewRecord, Topics
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.events.message import Message

@@ -10,8 +10,8 @@ from datetime import datetime
 from sqlalchemy import text
 
 from pillarbox import Event, Outbox, install
-from pillarbox.core.inbox import parking
 from pillarbox.core.inbox.failures import Failure
+from pillarbox.core.inbox.sql import parking
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.store import FailureCause
 from pillarbox.db.connections.engines import create_own_engine

@@ -7,12 +7,12 @@ from uuid import uuid4
 
 from sqlalchemy import Connection, select
 
-from pillarbox.core.inbox import parking
-from pillarbox.core.inbox.claims import Claimant, ClaimedHold, Release
-from pillarbox.core.inbox.deduplication_sql import insert_records, start_records
 from pillarbox.core.inbox.failures import Failure
-from pillarbox.core.inbox.holds import InboxHold, lock_holds
-from pillarbox.core.inbox.parking import NewEvent
+from pillarbox.core.inbox.sql import parking
+from pillarbox.core.inbox.sql.claims import Claimant, ClaimedHold, Release
+from pillarbox.core.inbox.sql.holds import InboxHold, lock_holds
+from pillarbox.core.inbox.sql.parking import NewEvent
+from pillarbox.core.inbox.sql.records import insert_records, start_records
 from pillarbox.db.schema import inbox_event, inbox_hold, inbox_parked
 
 KEY, OTHER_KEY, THIRD_KEY = 7, 8, 9

@@ -13,7 +13,7 @@ from pillarbox.core.consumer.parking.worker import ParkingWorker
 from pillarbox.core.consumer.reporting.error_reporting import DatabaseOutage
 from pillarbox.core.consumer.scheduling.jobs import Job, WorkerResult
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
-from pillarbox.core.inbox.claims import Claimant
+from pillarbox.core.inbox.sql.claims import Claimant
 from pillarbox.db.schema import inbox_event, inbox_hold, inbox_parked
 from tests.support.consumer.queue_harness import QueueHarness
 

@@ -8,10 +8,10 @@ from typing import Any
 from sqlalchemy import Table, text
 
 from pillarbox import Consumer, Event, FailurePolicy, Outbox, Received, relay_for
-from pillarbox.core.inbox import pauses
+from pillarbox.core.inbox.sql import pauses
 from pillarbox.db.connections.engines import create_own_engine
-from pillarbox.db.queries import incidents
 from pillarbox.db.schema import BROKER_TABLES, inbox_metadata, outbox_metadata
+from pillarbox.db.sql import incidents
 from pillarbox.effects import Effects
 from services.waiting import wait_until
 from tests.support.cli.shop import Shop

@@ -4,12 +4,12 @@ from typing import Any
 
 from sqlalchemy import Connection, Engine
 
-from pillarbox.core.relay.repair.failures import FailureFilter, iter_failed_rows
-from pillarbox.core.relay.repair.sql import replay_rows
+from pillarbox.core.relay.sql.repair.changes import replay_rows
+from pillarbox.core.relay.sql.repair.failures import FailureFilter, iter_failed_rows
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.ops.queries.failures import Failures, RelayOwner
 from pillarbox.ops.repair.actions import Action
 from pillarbox.ops.repair.plan import make_plan
+from pillarbox.ops.sql.failures import Failures, RelayOwner
 
 
 def replay_matching(connection: Connection, criteria: FailureFilter, *, by: str, reason: str) -> int:

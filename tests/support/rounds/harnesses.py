@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, Protocol
 from sqlalchemy import Connection, Engine, create_engine
 
 from pillarbox.core.outbox.sql import insert
-from pillarbox.core.relay.repair.sql import replay
+from pillarbox.core.relay.sql.repair.changes import replay
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.store import OrderingKey, Store
 from pillarbox.db.connections.engines import create_own_engine

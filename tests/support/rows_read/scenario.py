@@ -34,10 +34,10 @@ from pillarbox.brokers.database.publisher import DatabasePublisher
 from pillarbox.brokers.publishing import Outcome, Rejected
 from pillarbox.brokers.redis.entries import group_state_key
 from pillarbox.core.consumer.parking.early_retries import schedule_similar
-from pillarbox.core.inbox import heartbeats
-from pillarbox.core.inbox.claims import Claimant
+from pillarbox.core.inbox.sql import heartbeats
+from pillarbox.core.inbox.sql.claims import Claimant
 from pillarbox.db.connections.engines import create_own_engine
-from pillarbox.db.queries import backlog, orphans
+from pillarbox.db.sql import backlog, orphans
 from pillarbox.effects import Effects
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.message import Message

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from pillarbox.brokers.database.topics import NewRecord, Topics
+from pillarbox.brokers.database.sql.topics import NewRecord, Topics
 from pillarbox.events.destination import Destination
 from pillarbox.support.faultpoints import reach
 

@@ -17,7 +17,7 @@ from sqlalchemy import Connection, Engine, func, select
 from sqlalchemy.exc import DBAPIError
 
 from pillarbox.db.connections.execution_options import BEGIN_OPTION
-from pillarbox.ops.queries.facts import count_deliveries
+from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox_lab.demo import services
 from pillarbox_lab.demo.options import DemoOptions, Strategy
 from pillarbox_lab.demo.servers import DemoBroker, create_demo_engine, demo_broker

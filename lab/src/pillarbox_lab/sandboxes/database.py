@@ -27,7 +27,7 @@ from pillarbox.db.migrations.install import install
 from pillarbox.db.schema import inbox_parked
 from pillarbox.db.urls import parse_url
 from pillarbox.errors import InvalidUrlError
-from pillarbox.ops.queries.facts import count_deliveries
+from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox_lab.alarms import (
     application_tables,
     consumer_tables,

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from pillarbox.brokers.database.topics import PARTITIONS, Topics, lock_partitions
+from pillarbox.brokers.database.sql.topics import PARTITIONS, Topics, lock_partitions
 from pillarbox.events.destination import Destination, Topic
 from pillarbox_lab.model import EventId, NotVisible, Record
 from pillarbox_lab.ports import Address

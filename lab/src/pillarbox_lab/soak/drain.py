@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 
-from pillarbox.core.relay.repair.failures import FailureFilter, iter_failed_rows
-from pillarbox.core.relay.repair.sql import replay
+from pillarbox.core.relay.sql.repair.changes import replay
+from pillarbox.core.relay.sql.repair.failures import FailureFilter, iter_failed_rows
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.events.destination import Destination

@@ -10,7 +10,7 @@ from typing import Final
 
 from sqlalchemy import Connection, select
 
-from pillarbox.core.inbox import operator_actions
+from pillarbox.core.inbox.sql import operator_actions
 from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.schema import inbox_parked

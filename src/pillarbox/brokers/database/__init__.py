@@ -11,8 +11,8 @@ from pillarbox.brokers.registry import BrokerAdapter
 ADAPTER = BrokerAdapter(
     publisher="pillarbox.brokers.database.publisher:DatabasePublisher",
     source="pillarbox.brokers.database.source:DatabaseSource",
-    topic_reader="pillarbox.brokers.database.topics:Topics",
+    topic_reader="pillarbox.brokers.database.sql.topics:Topics",
     history="pillarbox.brokers.database.history:read_history",
-    subscriptions="pillarbox.brokers.database.topics:read_subscriptions",
+    subscriptions="pillarbox.brokers.database.sql.topics:read_subscriptions",
     install="pillarbox.brokers.database.connection:install_tables",
 )

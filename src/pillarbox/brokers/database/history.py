@@ -8,7 +8,7 @@ from typing import Final
 
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.database.connection import Location
-from pillarbox.brokers.database.topics import Topics
+from pillarbox.brokers.database.sql.topics import Topics
 from pillarbox.db.raw_sql import decode_json
 
 _PAGE_SIZE: Final = 200

@@ -13,8 +13,8 @@ from typing import Final
 from sqlalchemy import Connection
 
 from pillarbox.brokers.database.connection import BrokerDatabase
-from pillarbox.db.queries import incidents
-from pillarbox.db.queries.outbox_state import read_state, write_state
+from pillarbox.db.sql import incidents
+from pillarbox.db.sql.outbox_state import read_state, write_state
 from pillarbox.errors import BrokerError
 from pillarbox.support.text.logs import get_logger
 from pillarbox.support.text.wording import counted

@@ -160,7 +160,7 @@ def _find_inbox(context: CommandContext, effect_id: str) -> Config:
     Two tenants that have received the same event have the same effect ID, but their calls can have different outcomes.
     """
     from pillarbox.db.connections.transactions import Transactions
-    from pillarbox.effects.sql import read_effect_details
+    from pillarbox.effects.sql.records import read_effect_details
 
     inboxes = _select_inboxes(context)
     if len(inboxes) == 1:

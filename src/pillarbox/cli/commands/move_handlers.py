@@ -46,8 +46,8 @@ def move_handlers(
 
     The exit code is 7 if OLD has already run without the handlers, so that NEW must make up for those events.
     """
-    from pillarbox.core.inbox.handler_moves import Selection
-    from pillarbox.core.inbox.operator_actions import Operator
+    from pillarbox.core.inbox.sql.handler_moves import Selection
+    from pillarbox.core.inbox.sql.operator_actions import Operator
     from pillarbox.ops.repair import move_handlers as repair
 
     new_names = {}

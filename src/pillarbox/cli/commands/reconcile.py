@@ -27,7 +27,7 @@ from pillarbox.cli.output import progress
 from pillarbox.errors import ConfigError
 
 if TYPE_CHECKING:
-    from pillarbox.ops.queries.systems import Systems
+    from pillarbox.ops.sql.systems import Systems
     from pillarbox.support.config import Config
 
 

@@ -18,9 +18,9 @@ from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session, SessionTransaction
 
 from pillarbox.core.inbox.deduplication import Inbox, check_event_id, inbox_connection_of, refuse_unfinished
-from pillarbox.core.inbox.deduplication_sql import finish_records, start_records
 from pillarbox.core.inbox.own_schema import find_inbox_table
 from pillarbox.core.inbox.reserved_records import refuse_reserved_records
+from pillarbox.core.inbox.sql.records import finish_records, start_records
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.drivers.private_sqlalchemy import (
     get_session_connections,

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, event
 
-from pillarbox.core.inbox.deduplication_sql import INBOX_TABLE, QUALIFY_KEY
+from pillarbox.core.inbox.sql.records import INBOX_TABLE, QUALIFY_KEY
 from pillarbox.db.dialects import POSTGRES, dialect_of, quote_name
 from pillarbox.db.naming import MAX_CACHED_SQL_LENGTH
 from pillarbox.db.raw_sql import execute

@@ -15,7 +15,7 @@ from uuid import NAMESPACE_OID, uuid5
 from celery import Task, signals
 from sqlalchemy import Connection
 
-from pillarbox.core.inbox.deduplication_sql import delete_records, find_applied, insert_record, insert_records
+from pillarbox.core.inbox.sql.records import delete_records, find_applied, insert_record, insert_records
 from pillarbox.errors import TaskCrashLoopError
 from pillarbox.support.text.logs import get_logger
 

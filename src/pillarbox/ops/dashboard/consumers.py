@@ -11,8 +11,8 @@ from typing import Final
 from sqlalchemy import Connection
 
 from pillarbox.db import clock
-from pillarbox.ops.queries import inbox
 from pillarbox.ops.repair.effects import Effect, in_doubt
+from pillarbox.ops.sql import inbox
 
 MAX_CONSUMERS: Final = 50
 

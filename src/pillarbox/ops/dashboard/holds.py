@@ -6,8 +6,8 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 
-from pillarbox.ops.queries import consumer_failures, holds
-from pillarbox.ops.queries.holds import HeldKey
+from pillarbox.ops.sql import consumer_failures, holds
+from pillarbox.ops.sql.holds import HeldKey
 
 PAGE_SIZE: Final = 25
 

@@ -7,8 +7,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from pillarbox.db.queries.deliveries import DeliveryState, add_consumer_states
-from pillarbox.db.queries.events import EventFilter
+from pillarbox.db.sql.deliveries import DeliveryState, add_consumer_states
+from pillarbox.db.sql.events import EventFilter
 from pillarbox.errors import InvalidEventIdError
 from pillarbox.ops.dashboard.cache import QueryResult
 from pillarbox.ops.dashboard.sources import Sources

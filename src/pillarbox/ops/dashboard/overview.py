@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
 
-from pillarbox.db.queries.deliveries import DeliveryState
+from pillarbox.db.sql.deliveries import DeliveryState
 from pillarbox.ops.dashboard.consumers import InboxFacts
-from pillarbox.ops.queries.consumer_health import GRACE_SECONDS, ConsumerFacts
-from pillarbox.ops.queries.findings import Finding
-from pillarbox.ops.queries.snapshot import Facts
+from pillarbox.ops.sql.consumer_health import GRACE_SECONDS, ConsumerFacts
+from pillarbox.ops.sql.findings import Finding
+from pillarbox.ops.sql.snapshot import Facts
 from pillarbox.ops.status.causes import CAUSES
 from pillarbox.ops.status.monitor import Status
 

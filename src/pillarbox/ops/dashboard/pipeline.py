@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from pillarbox.ops.dashboard.overview import measure_handled
-from pillarbox.ops.queries.snapshot import LATE_SECONDS, Facts
+from pillarbox.ops.sql.snapshot import LATE_SECONDS, Facts
 from pillarbox.ops.status.causes import CAUSES, ConsumerCause
 from pillarbox.ops.status.monitor import Status
 from pillarbox.support.text.i18n import gettext, ngettext

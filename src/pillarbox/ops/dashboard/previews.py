@@ -10,24 +10,25 @@ from typing import Final
 
 from sqlalchemy import Connection, select
 
-from pillarbox.core.relay.repair.failures import PAGE_SIZE, FailureFilter, FailureRow, iter_failed_rows
-from pillarbox.core.relay.repair.sql import ordering_key_of
+from pillarbox.core.relay.sql.repair.changes import ordering_key_of
+from pillarbox.core.relay.sql.repair.failures import PAGE_SIZE, FailureFilter, FailureRow, iter_failed_rows
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import with_index
-from pillarbox.db.queries import events
-from pillarbox.db.queries.deliveries import (
+from pillarbox.db.raw_sql import chunked
+from pillarbox.db.schema import outbox_repair
+from pillarbox.db.sql import events
+from pillarbox.db.sql.deliveries import (
     DeliveryState,
     find_orphans_in_window,
     read_deliveries,
     read_row_ids_due_next,
 )
-from pillarbox.db.queries.orphans import find_known_orphans
-from pillarbox.db.raw_sql import chunked
-from pillarbox.db.schema import outbox_repair
+from pillarbox.db.sql.orphans import find_known_orphans
 from pillarbox.events.partitions import UNORDERED
 from pillarbox.ops.dashboard.audit import name_events
-from pillarbox.ops.queries import consumer_failures, holds
-from pillarbox.ops.queries.failure_groups import (
+from pillarbox.ops.repair.actions import ConsumerSnapshot, FailureSnapshot, RelayFailureSnapshot
+from pillarbox.ops.sql import consumer_failures, holds
+from pillarbox.ops.sql.failure_groups import (
     FailureGroups,
     FailureSummary,
     Grouper,
@@ -36,7 +37,6 @@ from pillarbox.ops.queries.failure_groups import (
     group_consumer_failures,
     reason_id,
 )
-from pillarbox.ops.repair.actions import ConsumerSnapshot, FailureSnapshot, RelayFailureSnapshot
 
 MAX_DELIVERIES: Final = 2_000
 MAX_HELD_COUNTED: Final = 10_000

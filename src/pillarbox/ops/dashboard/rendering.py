@@ -14,7 +14,7 @@ from markdown_it import MarkdownIt
 from markupsafe import Markup, escape
 
 from pillarbox.core.retention.inbox_pruner import OLD_EVENT_DAYS
-from pillarbox.db.queries.states import EventState
+from pillarbox.db.sql.states import EventState
 from pillarbox.errors import InvalidEventIdError
 from pillarbox.ops.dashboard import previews
 from pillarbox.ops.dashboard.http import Response, link
@@ -22,9 +22,9 @@ from pillarbox.ops.dashboard.overview import find_blocker, list_awaited_consumer
 from pillarbox.ops.dashboard.pipeline import count_consumers_with_problems
 from pillarbox.ops.dashboard.redaction import make_printable, mask_json
 from pillarbox.ops.dashboard.translation import Translator
-from pillarbox.ops.queries.consumer_health import count_last_hour
-from pillarbox.ops.queries.snapshot import LATE_SECONDS
 from pillarbox.ops.search.find import parse_event_id
+from pillarbox.ops.sql.consumer_health import count_last_hour
+from pillarbox.ops.sql.snapshot import LATE_SECONDS
 from pillarbox.ops.status.causes import CAUSES
 from pillarbox.ops.status.diagnose import runbook, runbooks
 from pillarbox.ops.status.diagnose.relays import format_ranges, is_unresponsive

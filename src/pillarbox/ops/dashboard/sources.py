@@ -13,20 +13,20 @@ from typing import Final, TypeVar
 from sqlalchemy import Connection
 
 from pillarbox.db.inspection import check_schema, is_inbox_only
-from pillarbox.db.queries.deliveries import ConsumerState
-from pillarbox.db.queries.events import EventFilter
+from pillarbox.db.sql.deliveries import ConsumerState
+from pillarbox.db.sql.events import EventFilter
 from pillarbox.errors import DeadlineExceededError
 from pillarbox.ops import doctor
 from pillarbox.ops.dashboard import audit, consumers
 from pillarbox.ops.dashboard.cache import WAIT_SECONDS, CachedQuery, QueryCache
 from pillarbox.ops.dashboard.options import DashboardOptions
-from pillarbox.ops.queries.consumer_states import read_consumer_states
-from pillarbox.ops.queries.failure_groups import ConsumerMatches, search_consumers
-from pillarbox.ops.queries.systems import InboxAccess, Systems
 from pillarbox.ops.search.find import Position, SearchResult, find
 from pillarbox.ops.search.reconcile import Report, Scope, reconcile
 from pillarbox.ops.search.trace import Trace, trace
 from pillarbox.ops.search.wiring import open_systems
+from pillarbox.ops.sql.consumer_states import read_consumer_states
+from pillarbox.ops.sql.failure_groups import ConsumerMatches, search_consumers
+from pillarbox.ops.sql.systems import InboxAccess, Systems
 from pillarbox.ops.status.monitor import Status
 from pillarbox.ops.status.wiring import open_monitor
 from pillarbox.support.config import Config

@@ -21,9 +21,9 @@ from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.core.relay.sql.debezium import IS_UNCONFIRMED, insert_receipts, lock_connector
 from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.db.queries import incidents
-from pillarbox.db.queries.event_rows import read_highest_id, read_partition_count
 from pillarbox.db.raw_sql import chunked, fetch
+from pillarbox.db.sql import incidents
+from pillarbox.db.sql.event_rows import read_highest_id, read_partition_count
 from pillarbox.errors import BrokerMisconfiguredError, SourceMissingError
 from pillarbox.ops.debezium.contents import find_differences, read_contents
 from pillarbox.support.text.logs import get_logger

@@ -18,22 +18,22 @@ from typing import Final, Literal, NamedTuple, TypeVar
 
 from sqlalchemy import Connection
 
-from pillarbox.core.inbox import operator_actions
-from pillarbox.core.relay.repair import failures as relay_failures
-from pillarbox.core.relay.repair import sql as repair_sql
-from pillarbox.core.relay.repair.failures import PAGE_SIZE, FailureRow
+from pillarbox.core.inbox.sql import operator_actions
+from pillarbox.core.relay.sql.repair import changes as repair_sql
+from pillarbox.core.relay.sql.repair import failures as relay_failures
+from pillarbox.core.relay.sql.repair.failures import PAGE_SIZE, FailureRow
 from pillarbox.db import clock as database_clock
 from pillarbox.db.clock import aware
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.db.queries.deliveries import read_deliveries
-from pillarbox.db.queries.events import get_by_row_ids
+from pillarbox.db.sql.deliveries import read_deliveries
+from pillarbox.db.sql.events import get_by_row_ids
 from pillarbox.events.partitions import UNORDERED
-from pillarbox.ops.queries import consumer_failures, consumer_states, inbox
-from pillarbox.ops.queries.consumer_failures import ConsumerFailureRow
-from pillarbox.ops.queries.failure_groups import FailureSummary, Grouper, Selection, from_outbox_row, from_parked_row
-from pillarbox.ops.queries.failures import Owner, RelayOwner
-from pillarbox.ops.queries.retention import count_old_events
 from pillarbox.ops.repair.outcomes import CHANGED, RUNNING, Changes, explain_in_consumer, explain_in_relay
+from pillarbox.ops.sql import consumer_failures, consumer_states, inbox
+from pillarbox.ops.sql.consumer_failures import ConsumerFailureRow
+from pillarbox.ops.sql.failure_groups import FailureSummary, Grouper, Selection, from_outbox_row, from_parked_row
+from pillarbox.ops.sql.failures import Owner, RelayOwner
+from pillarbox.ops.sql.retention import count_old_events
 from pillarbox.support.process.clock import Clock, SystemClock
 
 Action = Literal["replay", "discard", "release"]

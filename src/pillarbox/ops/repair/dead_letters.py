@@ -10,15 +10,15 @@ from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-from pillarbox.core.relay.repair.failures import FailureFilter
+from pillarbox.core.relay.sql.repair.failures import FailureFilter
 from pillarbox.errors import ConfigError
 from pillarbox.events.message import Message, to_headers
-from pillarbox.ops.queries.consumer_failures import ParkedMessage
-from pillarbox.ops.queries.failure_groups import FailureDetails, FailureSummary
-from pillarbox.ops.queries.failures import Failures
-from pillarbox.ops.queries.retention import describe_old_events
 from pillarbox.ops.repair.actions import REPLAY_RATE, Action
 from pillarbox.ops.repair.plan import Plan, make_plan
+from pillarbox.ops.sql.consumer_failures import ParkedMessage
+from pillarbox.ops.sql.failure_groups import FailureDetails, FailureSummary
+from pillarbox.ops.sql.failures import Failures
+from pillarbox.ops.sql.retention import describe_old_events
 
 _MAX_LIMIT: Final = 10_000
 

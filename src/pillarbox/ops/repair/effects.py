@@ -9,8 +9,8 @@ from typing import Literal
 
 from sqlalchemy import Connection
 
-from pillarbox.effects import sql as effects_sql
-from pillarbox.effects.sql import IN_DOUBT, Effect, EffectDetails, Resolution, in_doubt
+from pillarbox.effects.sql import records as effects_sql
+from pillarbox.effects.sql.records import IN_DOUBT, Effect, EffectDetails, Resolution, in_doubt
 from pillarbox.errors import ConfigError, EffectNotFoundError, InvalidEventError
 
 __all__ = ["Decision", "Effect", "EffectDetails", "Resolution", "in_doubt", "read_details", "resolve"]

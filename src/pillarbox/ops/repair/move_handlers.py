@@ -12,19 +12,19 @@ from typing import Final
 from sqlalchemy import Connection
 
 from pillarbox.brokers.database.connection import BrokerDatabase
-from pillarbox.core.inbox import heartbeats
-from pillarbox.core.inbox.handler_moves import HandlerMove, Selection, plan_move
-from pillarbox.core.inbox.operator_actions import Operator
+from pillarbox.core.inbox.sql import heartbeats
+from pillarbox.core.inbox.sql.handler_moves import HandlerMove, Selection, plan_move
+from pillarbox.core.inbox.sql.operator_actions import Operator
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.inspection import has_table
-from pillarbox.db.queries.audit_log import OpenAuditEntry
 from pillarbox.db.raw_sql import execute
 from pillarbox.db.schema import inbox_event
+from pillarbox.db.sql.audit_log import OpenAuditEntry
 from pillarbox.errors import ConfigError, DatabaseUnavailableError, HandlerMovedError
-from pillarbox.ops.queries.consumer_health import is_running
-from pillarbox.ops.queries.systems import InboxAccess
 from pillarbox.ops.search.wiring import open_systems
+from pillarbox.ops.sql.consumer_health import is_running
+from pillarbox.ops.sql.systems import InboxAccess
 from pillarbox.support.config import Config
 from pillarbox.wiring.brokers import list_database_brokers
 

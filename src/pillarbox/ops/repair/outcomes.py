@@ -7,10 +7,10 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 
-from pillarbox.db.queries.deliveries import read_deliveries
-from pillarbox.db.queries.events import get_by_row_ids
-from pillarbox.db.queries.states import STATE_NAMES
-from pillarbox.ops.queries import consumer_failures, consumer_states
+from pillarbox.db.sql.deliveries import read_deliveries
+from pillarbox.db.sql.events import get_by_row_ids
+from pillarbox.db.sql.states import STATE_NAMES
+from pillarbox.ops.sql import consumer_failures, consumer_states
 
 RUNNING: Final = "RUNNING"
 """The state of a retry that a consumer's process has claimed."""

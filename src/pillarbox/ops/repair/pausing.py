@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from pillarbox.core.inbox import heartbeats, pauses
+from pillarbox.core.inbox.sql import heartbeats, pauses
 from pillarbox.errors import ConfigError, DatabaseUnavailableError
-from pillarbox.ops.queries.consumer_health import is_running
-from pillarbox.ops.queries.paused_consumers import PausedConsumer, group_pauses, read_pauses
-from pillarbox.ops.queries.systems import InboxAccess, Systems
+from pillarbox.ops.sql.consumer_health import is_running
+from pillarbox.ops.sql.paused_consumers import PausedConsumer, group_pauses, read_pauses
+from pillarbox.ops.sql.systems import InboxAccess, Systems
 
 _CHECK_SECONDS: Final = 0.25
 

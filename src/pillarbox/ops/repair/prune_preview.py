@@ -8,9 +8,9 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 
-from pillarbox.core.retention.archive import require_no_other_archive
 from pillarbox.core.retention.consumer_delays import Waits
-from pillarbox.core.retention.selection import (
+from pillarbox.core.retention.sql.archive import require_no_other_archive
+from pillarbox.core.retention.sql.selection import (
     PruneScope,
     find_prunable_dead,
     find_prunable_sent,
@@ -21,7 +21,7 @@ from pillarbox.core.retention.selection import (
 from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.raw_sql import fetch
-from pillarbox.ops.queries.facts import count_deliveries
+from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox.support.config.models import RetentionConfig
 
 _PAGE_SIZE: Final = 1_000

@@ -10,13 +10,13 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from pillarbox.core.relay.repair.sql import check_operator_name, requeue_deliveries
+from pillarbox.core.relay.sql.repair.changes import check_operator_name, requeue_deliveries
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.db.queries import events
-from pillarbox.db.queries.deliveries import DeliveryState, find_orphans_in_window, read_deliveries
 from pillarbox.db.raw_sql import chunked
-from pillarbox.ops.queries.retention import count_old_events
+from pillarbox.db.sql import events
+from pillarbox.db.sql.deliveries import DeliveryState, find_orphans_in_window, read_deliveries
 from pillarbox.ops.search.reconcile.discrepancies import Discrepancy, DiscrepancyKind
+from pillarbox.ops.sql.retention import count_old_events
 
 _BATCH_SIZE: Final = 200
 _MAX_EXAMPLES: Final = 10

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from sqlalchemy import Connection
 
-from pillarbox.core.outbox.cancel import CancelResult, cancel_scheduled
+from pillarbox.core.outbox.sql.cancel import CancelResult, cancel_scheduled
 from pillarbox.core.outbox.sql.insert import ConnectionExecutor
-from pillarbox.core.relay.repair.sql import check_operator_name, write_audit_records
-from pillarbox.db.queries.deliveries import read_deliveries
-from pillarbox.db.queries.events import get_by_event_ids
+from pillarbox.core.relay.sql.repair.changes import check_operator_name, write_audit_records
+from pillarbox.db.sql.deliveries import read_deliveries
+from pillarbox.db.sql.events import get_by_event_ids
 
 
 def cancel(connection: Connection, event_id: str, *, by: str, reason: str) -> CancelResult:

@@ -10,9 +10,9 @@ from typing import NamedTuple
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.inspection import is_inbox_only
 from pillarbox.errors import FailureNotFoundError
-from pillarbox.ops.queries.failures import ConsumerOwner, Failures, RelayOwner
-from pillarbox.ops.queries.inbox import list_consumers
 from pillarbox.ops.repair.dead_letters import DeadLetters
+from pillarbox.ops.sql.failures import ConsumerOwner, Failures, RelayOwner
+from pillarbox.ops.sql.inbox import list_consumers
 from pillarbox.support.config import Config
 from pillarbox.support.config.models import DEFAULT_OUTBOX
 from pillarbox.wiring.databases import open_installation, open_tables

@@ -16,13 +16,13 @@ from sqlalchemy import Connection
 from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.inspection import is_inbox_only
-from pillarbox.db.queries import events
-from pillarbox.db.queries.deliveries import DeliveryState, add_consumer_states, read_deliveries
-from pillarbox.db.queries.events import EventFilter, EventRow
+from pillarbox.db.sql import events
+from pillarbox.db.sql.deliveries import DeliveryState, add_consumer_states, read_deliveries
+from pillarbox.db.sql.events import EventFilter, EventRow
 from pillarbox.errors import ConfigError, DatabaseError, InvalidEventIdError
-from pillarbox.ops.queries.consumer_states import read_consumer_states
-from pillarbox.ops.queries.failure_groups import FailureSummary, search_consumers
-from pillarbox.ops.queries.failures import Failures
+from pillarbox.ops.sql.consumer_states import read_consumer_states
+from pillarbox.ops.sql.failure_groups import FailureSummary, search_consumers
+from pillarbox.ops.sql.failures import Failures
 
 TimeOrAge = datetime | timedelta
 """A timezone-aware time, or a duration before the database's current time."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from pillarbox.events.destination import is_task
-from pillarbox.ops.queries.snapshot import Facts
+from pillarbox.ops.sql.snapshot import Facts
 from pillarbox.support.text.i18n import gettext, ngettext
 
 

@@ -12,7 +12,7 @@ from sqlalchemy import Connection, exc, text
 
 from pillarbox.db.dialects import MYSQL, POSTGRES, dialect_of
 from pillarbox.db.errors import cannot_list_sessions
-from pillarbox.ops.queries.snapshot import BlockingSession
+from pillarbox.ops.sql.snapshot import BlockingSession
 from pillarbox.support.text.logs import get_logger
 
 log = get_logger("pillarbox.db")

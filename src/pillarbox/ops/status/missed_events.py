@@ -15,15 +15,15 @@ from typing import Any, Final
 
 from sqlalchemy import Connection
 
-from pillarbox.core.inbox.gaps import read_starts
+from pillarbox.core.inbox.sql.gaps import read_starts
 from pillarbox.core.retention.inbox_pruner import REDELIVERY_WINDOW
-from pillarbox.db.queries.deliveries import read_deliveries
-from pillarbox.db.queries.event_rows import read_highest_id
-from pillarbox.db.queries.events import EventRow, get_by_row_ids
+from pillarbox.db.sql.deliveries import read_deliveries
+from pillarbox.db.sql.event_rows import read_highest_id
+from pillarbox.db.sql.events import EventRow, get_by_row_ids
 from pillarbox.events.destination import Destination
-from pillarbox.ops.queries import inbox
-from pillarbox.ops.queries.consumer_health import GRACE_SECONDS, ConsumerFacts
-from pillarbox.ops.queries.snapshot import Facts, MissedEvents
+from pillarbox.ops.sql import inbox
+from pillarbox.ops.sql.consumer_health import GRACE_SECONDS, ConsumerFacts
+from pillarbox.ops.sql.snapshot import Facts, MissedEvents
 
 # The newest 128 events, and fewer and fewer of the 160,000 before them.
 _SAMPLE_DISTANCES: Final = {distance for step in range(128) for distance in (step, 10 * step * step)}

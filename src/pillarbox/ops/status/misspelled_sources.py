@@ -9,8 +9,8 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 
-from pillarbox.db.queries.backlog import read_known_destinations
-from pillarbox.ops.queries.snapshot import Facts
+from pillarbox.db.sql.backlog import read_known_destinations
+from pillarbox.ops.sql.snapshot import Facts
 from pillarbox.ops.status.diagnose.events import find_intended
 from pillarbox.ops.status.missed_events import Read, read_sample
 

@@ -17,8 +17,8 @@ from sqlalchemy import Engine
 from pillarbox.brokers.registry import find_adapter
 from pillarbox.errors import PillarboxError
 from pillarbox.events.destination import is_task
-from pillarbox.ops.queries.consumer_health import ConsumerFacts, combine
-from pillarbox.ops.queries.snapshot import Facts
+from pillarbox.ops.sql.consumer_health import ConsumerFacts, combine
+from pillarbox.ops.sql.snapshot import Facts
 from pillarbox.ops.status.readers import InboxReader
 from pillarbox.support.process.concurrency import map_concurrently
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from pillarbox.errors import PillarboxError
-from pillarbox.ops.queries.findings import Finding
+from pillarbox.ops.sql.findings import Finding
 from pillarbox.ops.status.diagnose.database import diagnose_database_error
 from pillarbox.ops.status.monitor import Status
 from pillarbox.support.text.i18n import TranslatableText

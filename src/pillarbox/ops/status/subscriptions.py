@@ -19,13 +19,13 @@ from pillarbox.brokers.database.connection import BrokerDatabase
 from pillarbox.brokers.registry import find_adapter
 from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.brokers.subscriptions import Destinations, KnownConsumers, SubscriptionReport
-from pillarbox.core.inbox.heartbeats import Heartbeat
+from pillarbox.core.inbox.sql.heartbeats import Heartbeat
 from pillarbox.db.migrations.revision import find_outdated_tables
-from pillarbox.db.queries.backlog import OTHER_DESTINATIONS
+from pillarbox.db.sql.backlog import OTHER_DESTINATIONS
 from pillarbox.errors import PillarboxError
 from pillarbox.events.destination import Destination, is_task
-from pillarbox.ops.queries.consumer_health import ConsumerFacts, combine, group_by_source
-from pillarbox.ops.queries.snapshot import Facts
+from pillarbox.ops.sql.consumer_health import ConsumerFacts, combine, group_by_source
+from pillarbox.ops.sql.snapshot import Facts
 from pillarbox.support.process.background_work import create_thread
 from pillarbox.support.text.i18n import gettext
 from pillarbox.support.text.logs import get_logger

@@ -1,4 +1,4 @@
-"""The transactions of ``core/inbox/parking.py`` and ``core/inbox/claims.py`` for one key, as generators of statements.
+"""The transactions of ``parking.py`` and ``claims.py`` in ``core/inbox/sql/`` for one key, as generators.
 
 Each ``yield`` is one SQL statement or handler call. Other transactions can run between any two of them.
 """

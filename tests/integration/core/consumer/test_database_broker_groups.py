@@ -9,9 +9,9 @@ import pytest
 from sqlalchemy.orm import Session
 
 from pillarbox import Received
-from pillarbox.brokers.database import group
 from pillarbox.brokers.database.source import DatabaseSource
-from pillarbox.brokers.database.topics import PARTITIONS
+from pillarbox.brokers.database.sql import group
+from pillarbox.brokers.database.sql.topics import PARTITIONS
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BrokerError, InvalidUrlError

@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.core.consumer.transactions import borrowed_connection
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
-from pillarbox.core.inbox.deduplication_sql import insert_record, start_records_with_lock_timeout
+from pillarbox.core.inbox.sql.records import insert_record, start_records_with_lock_timeout
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessDeniedError, DatabaseUnavailableError, InvalidConsumerError, TablesMissingError

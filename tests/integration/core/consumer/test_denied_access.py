@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import Engine, make_url
 
 from pillarbox import Consumer, install
-from pillarbox.core.inbox import heartbeats
+from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.ops.status.diagnose import consumers as diagnosis
 from pillarbox.ops.status.monitor import Monitor

@@ -14,7 +14,7 @@ from pillarbox import Consumer, Event, Outbox, Received, after_commit, install
 from pillarbox.core.consumer.transactions import connection_pool
 from pillarbox.core.consumer.transactions.connection_pool import Borrower, ConnectionPool
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
-from pillarbox.core.inbox.deduplication_sql import (
+from pillarbox.core.inbox.sql.records import (
     finish_records_by_commit,
     insert_record,
     start_records_with_lock_timeout,

@@ -10,7 +10,7 @@ from sqlalchemy import Engine, Row, text
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy
-from pillarbox.core.inbox.operator_actions import Operator, act
+from pillarbox.core.inbox.sql.operator_actions import Operator, act
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.effects import Effects, Lookup

@@ -15,10 +15,10 @@ from pillarbox.brokers import HistorySource, Source
 from pillarbox.brokers.gaps import GapDetectingSource, GapLog
 from pillarbox.brokers.nats.gaps import GapDetector, Progress
 from pillarbox.brokers.nats.source import NatsSource
-from pillarbox.core.inbox import gaps
+from pillarbox.core.inbox.sql import gaps
 from pillarbox.db.connections.consumer_engine import consumer_engine
-from pillarbox.db.queries.audit_log import delete_old_entries
 from pillarbox.db.schema import inbox_audit
+from pillarbox.db.sql.audit_log import delete_old_entries
 from pillarbox.errors import DatabaseBusyError
 from pillarbox.ops.status.monitor import Monitor, acknowledge
 from pillarbox_lab.brokers import make_source

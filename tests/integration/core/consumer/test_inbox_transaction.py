@@ -23,8 +23,8 @@ from pillarbox.core.consumer.transactions.inbox_transaction import (
     PartlyCommitted,
     apply_events,
 )
-from pillarbox.core.inbox import parking
-from pillarbox.core.inbox.deduplication_sql import insert_records, start_records
+from pillarbox.core.inbox.sql import parking
+from pillarbox.core.inbox.sql.records import insert_records, start_records
 from pillarbox.db.schema import inbox_event
 from pillarbox.errors import ReservedInboxRecordError, UncommittedWritesError
 from pillarbox.events.message import ID, OCCURRED_AT, TYPE

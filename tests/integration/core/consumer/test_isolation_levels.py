@@ -17,7 +17,7 @@ from pillarbox import Consumer, Received, RetryPolicy, separate_transaction
 from pillarbox.core.consumer.parking import failure_handling
 from pillarbox.core.consumer.parking.failure_handling import QUICK_CONFLICT_RETRIES
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
-from pillarbox.core.inbox.deduplication_sql import insert_record
+from pillarbox.core.inbox.sql.records import insert_record
 from pillarbox.support.config import retry
 from pillarbox_lab.conformance.consumer_harness import WAIT, Thing, write_effect
 from tests.support.consumer import any_driver

@@ -13,7 +13,7 @@ from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.core.consumer import Received
 from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
-from pillarbox.core.inbox.claims import Claimant, ClaimedHold
+from pillarbox.core.inbox.sql.claims import Claimant, ClaimedHold
 from pillarbox.events.types import event_type
 from pillarbox.support import faultpoints
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, write_effect

@@ -17,10 +17,10 @@ from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
 from pillarbox import ForeignMessage, ParsedMessage, Received
-from pillarbox.core.relay.repair.failures import FailureFilter
+from pillarbox.core.relay.sql.repair.failures import FailureFilter
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.ops.queries.failures import ConsumerOwner
 from pillarbox.ops.repair.actions import replay_first, take_snapshot
+from pillarbox.ops.sql.failures import ConsumerOwner
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, write_effect
 from services import connect, maven
 from services.access import bootstrap_of

@@ -16,10 +16,10 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
 from pillarbox import Inbox, PillarboxError, Received
-from pillarbox.core.inbox.checks import CheckResult, record_and_check
 from pillarbox.core.inbox.once import OnceHandler
-from pillarbox.core.retention.inbox_selection import read_page
-from pillarbox.ops.queries import inbox as inbox_queries
+from pillarbox.core.inbox.sql.checks import CheckResult, record_and_check
+from pillarbox.core.retention.sql.inbox_selection import read_page
+from pillarbox.ops.sql import inbox as inbox_queries
 from pillarbox_lab.conformance.consumer_harness import WAIT, Thing, write_effect
 from services.access import unique
 from tests.support.consumer import any_driver

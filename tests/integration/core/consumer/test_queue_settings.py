@@ -16,8 +16,8 @@ from pillarbox import Consumer, Received
 from pillarbox.brokers.rabbitmq import takeover
 from pillarbox.brokers.rabbitmq.management_api import open_management_api
 from pillarbox.core.consumer.running.single_fetcher import MAX_LEASE_SECONDS
-from pillarbox.core.inbox import heartbeats
-from pillarbox.core.inbox.fetch_leases import LeaseOwner
+from pillarbox.core.inbox.sql import heartbeats
+from pillarbox.core.inbox.sql.fetch_leases import LeaseOwner
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.connections.sharing import shared_pool
 from pillarbox.db.migrations.install import install

@@ -16,7 +16,7 @@ from pillarbox import Received, install
 from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.core.consumer.transactions import borrowed_connection
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
-from pillarbox.core.inbox.deduplication_sql import (
+from pillarbox.core.inbox.sql.records import (
     find_applied,
     finish_records_by_commit,
     start_records_with_lock_timeout,

@@ -16,7 +16,7 @@ from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.core.consumer.coordination.lifecycle import RunningConsumer
 from pillarbox.core.consumer.coordination.monitoring import LoopState
 from pillarbox.core.consumer.running import heartbeat
-from pillarbox.core.inbox import heartbeats
+from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.schema import inbox_consumer, inbox_hold
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing

@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Received
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
-from pillarbox.core.inbox.deduplication_sql import insert_record
+from pillarbox.core.inbox.sql.records import insert_record
 from pillarbox.db.connections import network_timeouts
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, write_effect

@@ -11,8 +11,8 @@ from sqlalchemy import Engine
 
 from pillarbox import Consumer, install
 from pillarbox.brokers import HistorySource
-from pillarbox.brokers.database import maintenance
-from pillarbox.core.inbox import heartbeats
+from pillarbox.brokers.database.sql import maintenance
+from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.errors import InvalidConsumerError
 from pillarbox_lab.brokers import make_source

@@ -19,7 +19,7 @@ from sqlalchemy.orm import Session
 from pillarbox import Consumer, Event, Pillarbox, Received, RetryPolicy, event_type
 from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.core.consumer.running.heartbeat import send_heartbeats
-from pillarbox.core.inbox import heartbeats
+from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.db.schema import inbox_consumer, inbox_event_type, inbox_hold

@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox.core.inbox.deduplication import BUSINESS_KEY_PREFIX, AsyncInbox, Inbox
-from pillarbox.core.inbox.deduplication_sql import ROWS_PER_STATEMENT, insert_record, insert_records
+from pillarbox.core.inbox.sql.records import ROWS_PER_STATEMENT, insert_record, insert_records
 from pillarbox.errors import InvalidEventError, NotAwaitedError
 from tests.support.outbox.shop import SYNC, Order, count_orders, installed, on_drivers, unique_order_name
 

@@ -9,18 +9,18 @@ from datetime import UTC, datetime
 import pytest
 from sqlalchemy import Connection, Engine, insert
 
-from pillarbox.core.inbox import parking
-from pillarbox.core.inbox.claims import Release
-from pillarbox.core.inbox.deduplication_sql import (
+from pillarbox.core.inbox.sql import parking
+from pillarbox.core.inbox.sql.claims import Release
+from pillarbox.core.inbox.sql.holds import find_holds, lock_holds
+from pillarbox.core.inbox.sql.parking import NewEvent
+from pillarbox.core.inbox.sql.records import (
     ROWS_PER_STATEMENT,
     find_applied,
     find_unfinished,
     insert_records,
     start_records,
 )
-from pillarbox.core.inbox.holds import find_holds, lock_holds
-from pillarbox.core.inbox.parking import NewEvent
-from pillarbox.core.inbox.usage import count_retries, read_usage
+from pillarbox.core.inbox.sql.usage import count_retries, read_usage
 from pillarbox.db.schema import inbox_erasure
 from tests.support.consumer.parked_events import (
     DEAD,

@@ -20,12 +20,12 @@ from pillarbox.core.consumer.parking.poison_detection import CRASHES_BEFORE_DEAD
 from pillarbox.core.consumer.scheduling.jobs import Done, NeedsRecord, Park
 from pillarbox.core.consumer.scheduling.workflow import SUCCESSOR_SECONDS
 from pillarbox.core.consumer.transactions import inbox_connection
-from pillarbox.core.inbox import parking
-from pillarbox.core.inbox.claims import Release
-from pillarbox.core.inbox.deduplication_sql import insert_records, start_records
 from pillarbox.core.inbox.failures import Failure
-from pillarbox.core.inbox.holds import lock_holds
-from pillarbox.core.inbox.parking import NewEvent, hash_event_id, hash_key
+from pillarbox.core.inbox.sql import parking
+from pillarbox.core.inbox.sql.claims import Release
+from pillarbox.core.inbox.sql.holds import lock_holds
+from pillarbox.core.inbox.sql.parking import NewEvent, hash_event_id, hash_key
+from pillarbox.core.inbox.sql.records import insert_records, start_records
 from pillarbox.db.schema import inbox_erasure, inbox_event, inbox_hold, inbox_parked
 from pillarbox.support import faultpoints
 from tests.support.consumer.holds import Key

@@ -8,8 +8,8 @@ import pytest
 from sqlalchemy import Connection, Engine, MetaData, select
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
-from pillarbox.core.inbox import parking
-from pillarbox.core.inbox.deduplication_sql import (
+from pillarbox.core.inbox.sql import parking
+from pillarbox.core.inbox.sql.records import (
     ROWS_PER_STATEMENT,
     delete_records,
     find_applied,

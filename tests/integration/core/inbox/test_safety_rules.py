@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import Engine
 
 from pillarbox.core.consumer import Received
-from pillarbox.core.inbox.deduplication_sql import insert_records
+from pillarbox.core.inbox.sql.records import insert_records
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing
 from tests.support.brokers.memory import InMemory
 from tests.support.consumer.holds import KEY, Key

@@ -12,11 +12,11 @@ from sqlalchemy import Connection, Engine, event
 from pillarbox.core.consumer.parking.claiming import HoldClaimer
 from pillarbox.core.consumer.reporting.error_reporting import DatabaseOutage
 from pillarbox.core.consumer.scheduling.jobs import ClaimKind
-from pillarbox.core.inbox import heartbeats, parking
-from pillarbox.core.inbox.claims import Claimant, Release
 from pillarbox.core.inbox.failures import Failure
-from pillarbox.core.inbox.holds import find_shared_holds
-from pillarbox.core.inbox.parking import NewEvent
+from pillarbox.core.inbox.sql import heartbeats, parking
+from pillarbox.core.inbox.sql.claims import Claimant, Release
+from pillarbox.core.inbox.sql.holds import find_shared_holds
+from pillarbox.core.inbox.sql.parking import NewEvent
 from pillarbox.db.dialects import dialect_of
 from tests.support.consumer.queue_harness import QueueHarness
 from tests.support.consumer.shared_database import shared_database

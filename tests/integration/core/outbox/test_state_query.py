@@ -13,7 +13,7 @@ from pillarbox.core.relay.store import Settlement
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.events.destination import Exchange
 from pillarbox.events.event import Event
-from pillarbox.ops.queries.facts import count_deliveries
+from pillarbox.ops.sql.facts import count_deliveries
 from tests.support.outbox.shop import installed
 from tests.support.outbox.state_query import STATE_QUERY
 from tests.support.store.harness import ManualRelay

@@ -32,7 +32,7 @@ from pillarbox.errors import (
     TablesMissingError,
     TransactionAbortedError,
 )
-from pillarbox.ops.queries.facts import count_deliveries
+from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox.support.config.models import RetentionConfig
 from services.access import DATABASES, fresh_database
 from tests.support.databases.revisions import CURRENT, NEXT, add_next_revision, run_script

@@ -15,7 +15,7 @@ from sqlalchemy import Engine, create_engine
 from sqlalchemy.exc import DBAPIError
 
 from pillarbox import Event, Outbox
-from pillarbox.core.inbox import deduplication_sql as inbox
+from pillarbox.core.inbox.sql import records as inbox
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.watermark import WatermarkTracker
 from pillarbox.core.retention.pruner import Pruner

@@ -8,11 +8,11 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Event, Received, install, relay_for
 from pillarbox.brokers import Rejected
-from pillarbox.core.inbox import heartbeats
+from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.core.relay.sql.postgres import PostgresStatements
 from pillarbox.core.relay.sql.statements import READY
 from pillarbox.core.retention.pruner import Pruner
-from pillarbox.db.queries.event_rows import delete_rows
+from pillarbox.db.sql.event_rows import delete_rows
 from pillarbox.events.message import Message
 from pillarbox.support.config.models import RetentionConfig
 from services.waiting import wait_until

@@ -18,7 +18,7 @@ from pillarbox import Event, Outbox, install, relay_for
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import UsedAfterForkError
-from pillarbox.ops.queries.facts import read_backlog
+from pillarbox.ops.sql.facts import read_backlog
 from pillarbox_lab.ports import free_port
 from services.waiting import wait_until
 from tests.support.docs.code_blocks import blocks

@@ -14,7 +14,7 @@ import pytest
 from confluent_kafka import Producer
 
 from pillarbox import RelaySettings, install, relay_for
-from pillarbox.brokers.database.topics import Topics
+from pillarbox.brokers.database.sql.topics import Topics
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.core.relay import Relay
 from pillarbox.errors import BrokerMismatchError

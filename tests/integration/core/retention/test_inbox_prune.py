@@ -9,9 +9,9 @@ import pytest
 from sqlalchemy import Engine, bindparam, create_engine, text, update
 
 from pillarbox import Event, Outbox
-from pillarbox.core.inbox.deduplication_sql import insert_record, insert_records
+from pillarbox.core.inbox.sql.records import insert_record, insert_records
 from pillarbox.core.retention.inbox_pruner import DAY, InboxPruner, InboxPruneSettings
-from pillarbox.core.retention.inbox_selection import Page, iter_consumers, read_page
+from pillarbox.core.retention.sql.inbox_selection import Page, iter_consumers, read_page
 from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.db.schema import inbox_effect

@@ -8,12 +8,12 @@ import pytest
 from sqlalchemy import Engine, insert, select
 
 from pillarbox import install
-from pillarbox.core.inbox import parking
 from pillarbox.core.inbox.failures import Failure
+from pillarbox.core.inbox.sql import parking
 from pillarbox.core.relay.store import EVERY_KEY
-from pillarbox.core.retention.archive import ArchivedEvent
 from pillarbox.core.retention.inbox_pruner import delete_history
 from pillarbox.core.retention.pruner import Pruner
+from pillarbox.core.retention.sql.archive import ArchivedEvent
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.schema import inbox_event, inbox_repair
 from pillarbox.errors import ArchiveFailedError

@@ -15,13 +15,13 @@ from sqlalchemy import DateTime, Engine, text
 
 from pillarbox import Destination, Event, Outbox, install, relay_for
 from pillarbox.brokers.resolved import ResolvedBroker
-from pillarbox.core.inbox import gaps
+from pillarbox.core.inbox.sql import gaps
 from pillarbox.core.relay.relay import RelayStats
 from pillarbox.core.retention import background
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.db.queries import incidents
 from pillarbox.db.schema import inbox_metadata, outbox_metadata
+from pillarbox.db.sql import incidents
 from pillarbox.errors import BrokerMisconfiguredError, BrokerUnavailableError
 from pillarbox.ops.doctor.sql.server import INBOX_TABLES_FOR_PRUNING, REQUIRED_PRIVILEGES
 from pillarbox.support.config import load_in_application

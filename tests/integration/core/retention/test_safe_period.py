@@ -19,7 +19,7 @@ from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.brokers.subscriptions import Subscription, SubscriptionReport
 from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.core.consumer.running.pruning import prune_if_due
-from pillarbox.core.inbox import heartbeats
+from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.core.retention.inbox_pruner import DAY
 from pillarbox.core.retention.redelivery import Receiver, SafePeriod, UncheckedBroker, find_safe_period, read_receivers
 from pillarbox.db.connections.engines import create_own_engine

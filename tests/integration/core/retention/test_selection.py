@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from sqlalchemy import Connection
 
-from pillarbox.core.retention import selection
+from pillarbox.core.retention.sql import selection
 from pillarbox.support.config.models import RetentionConfig
 from tests.support.outbox.event_specs import DAY, EventSpec, insert_events
 from tests.support.outbox.races import before_statement

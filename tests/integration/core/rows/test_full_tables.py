@@ -4,7 +4,7 @@ import pytest
 from sqlalchemy import create_engine, insert, text
 
 from pillarbox.db.markers import Lane
-from pillarbox.ops.queries.publications import read_publications
+from pillarbox.ops.sql.publications import read_publications
 from tests.support.outbox.catalog import Catalog, Product
 from tests.support.rows_read.meter import count_rows
 

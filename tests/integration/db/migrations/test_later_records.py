@@ -7,7 +7,7 @@ from sqlalchemy import NullPool, create_engine
 from pillarbox import install
 from pillarbox.brokers.publishing import BrokerIdentity
 from pillarbox.core.relay.sql.broker_registry import read_task_brokers
-from pillarbox.db.queries.outbox_state import write_state
+from pillarbox.db.sql.outbox_state import write_state
 
 
 def test_a_further_field_in_the_record_of_a_task_broker_is_ignored(sqlite_url: str) -> None:

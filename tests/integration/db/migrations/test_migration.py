@@ -24,7 +24,7 @@ from pillarbox.db.schema import SCHEMA_VERSION, outbox_metadata
 from pillarbox.errors import MigrationLockedError, SchemaMismatchError
 from pillarbox.events.event import Event
 from pillarbox.events.partitions import hash_of
-from pillarbox.ops.queries.facts import count_deliveries
+from pillarbox.ops.sql.facts import count_deliveries
 from tests.support.brokers.memory_publisher import MemoryPublisher
 from tests.support.databases import table_comparison as comparison
 from tests.support.databases.migrations import MINUTE_AGO, columns, execute, insert_ready_event, on_databases, scalar

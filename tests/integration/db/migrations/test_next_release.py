@@ -11,7 +11,7 @@ import pytest
 from sqlalchemy import Engine, text
 
 from pillarbox import install
-from pillarbox.core.retention.archive import create_archive
+from pillarbox.core.retention.sql.archive import create_archive
 from pillarbox.db.migrations.scripts import REVISION_TABLES
 from tests.support.cli.processes import Started
 from tests.support.databases.migrations import columns, execute, insert_ready_event, on_databases, scalar

@@ -13,7 +13,7 @@ from sqlalchemy import Engine, inspect, text
 
 from pillarbox import install
 from pillarbox.core.outbox.sql import insert
-from pillarbox.core.retention.archive import create_archive
+from pillarbox.core.retention.sql.archive import create_archive
 from pillarbox.db.dialects import MYSQL, POSTGRES, SQLITE
 from pillarbox.db.inspection import check_schema
 from pillarbox.db.migrations import scripts

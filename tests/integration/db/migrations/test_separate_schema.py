@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import Connection, Engine, NullPool, create_engine, inspect, make_url
 
 from pillarbox import Event, Pillarbox, Received, install
-from pillarbox.core.retention.archive import create_archive
+from pillarbox.core.retention.sql.archive import create_archive
 from pillarbox.db.migrations.offline import ddl
 from pillarbox.db.migrations.scripts import PARTS
 from pillarbox.errors import ConfigError, MigrationLockedError

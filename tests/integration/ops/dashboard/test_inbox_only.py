@@ -9,7 +9,7 @@ from uuid import uuid4
 import pytest
 
 from pillarbox import install
-from pillarbox.core.inbox import heartbeats
+from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.ops.status.wiring import collect_backlog
 from pillarbox.ops.telemetry.backlog import BacklogCache
 from pillarbox.ops.telemetry.metrics import RelayCollector

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from sqlalchemy import Connection, Engine, event
 
-from pillarbox.ops.queries.inbox import list_consumers_with_records
+from pillarbox.ops.sql.inbox import list_consumers_with_records
 from pillarbox.ops.status.monitor import Monitor
 from pillarbox.ops.status.wiring import collect_backlog
 from pillarbox.support.config import Config

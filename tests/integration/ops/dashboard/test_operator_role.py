@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from pillarbox.core.inbox import heartbeats
+from pillarbox.core.inbox.sql import heartbeats
 from tests.support.cli.processes import Inline
 from tests.support.cli.shop import Shop, parked_event
 from tests.support.ops.dashboard import SCREENS, DashboardHarness

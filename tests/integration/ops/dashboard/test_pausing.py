@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import Engine, NullPool, create_engine
 
 from pillarbox import install
-from pillarbox.core.inbox import heartbeats, pauses
+from pillarbox.core.inbox.sql import heartbeats, pauses
 from pillarbox_lab.ports import free_port
 from services.waiting import wait_until
 from tests.support.ops.dashboard import HOSTILE, DashboardHarness
@@ -26,7 +26,7 @@ def read_pause(engine: Engine) -> pauses.Pause:
 
 
 def test_the_buttons_pause_and_resume_a_consumer(dashboard: DashboardHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pillarbox.core.inbox.heartbeats.INTERVAL_SECONDS", 0.1)
+    monkeypatch.setattr("pillarbox.core.inbox.sql.heartbeats.INTERVAL_SECONDS", 0.1)
     monkeypatch.setattr("pillarbox.core.consumer.running.heartbeat.WATCH_SECONDS", 0.1)
     consumer = dashboard.consumer()
     with consumer.start(60):

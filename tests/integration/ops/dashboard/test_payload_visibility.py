@@ -19,7 +19,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received, relay_for
 from pillarbox.core.consumer.reporting.error_reporting import format_reason
-from pillarbox.core.inbox import heartbeats
+from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.effects import Effects
 from pillarbox.errors import DeserializationError
 from pillarbox.events.codec import decode

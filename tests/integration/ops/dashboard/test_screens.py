@@ -13,14 +13,14 @@ from litestar.testing import TestClient
 from sqlalchemy import Engine, event
 
 from pillarbox import relay_for
-from pillarbox.core.inbox import parking
 from pillarbox.core.inbox.failures import Failure
-from pillarbox.db.queries.backlog import MinuteStats
+from pillarbox.core.inbox.sql import parking
+from pillarbox.db.sql.backlog import MinuteStats
 from pillarbox.ops.dashboard import Dashboard, User, overview
 from pillarbox.ops.dashboard.cache import CachedQuery, QueryCache
 from pillarbox.ops.dashboard.translation import Translator
-from pillarbox.ops.queries.findings import Finding
-from pillarbox.ops.queries.snapshot import Backlog, Facts
+from pillarbox.ops.sql.findings import Finding
+from pillarbox.ops.sql.snapshot import Backlog, Facts
 from pillarbox.ops.status.monitor import Status
 from services.waiting import wait_until
 from tests.support.cli.incidents import APPLICATION, until

@@ -39,7 +39,7 @@ def test_an_unfinished_search_does_not_say_that_nothing_exists(
 ) -> None:
     dashboard.add("a", "b", "c")
     dashboard.open("events?type=order.paid").assert_text("None found")
-    monkeypatch.setattr("pillarbox.db.queries.events.FIRST_WINDOW_SIZE", 1)
+    monkeypatch.setattr("pillarbox.db.sql.events.FIRST_WINDOW_SIZE", 1)
     monkeypatch.setattr("pillarbox.ops.dashboard.sources.FIRST_PAGE_SECONDS", 0)
 
     page = dashboard.open("events?type=order.paid").assert_text("The search has not finished", "Search older events")

@@ -9,9 +9,9 @@ import pytest
 from starlette.testclient import TestClient
 
 from pillarbox import install
-from pillarbox.db.queries import events
+from pillarbox.db.sql import events
 from pillarbox.ops.dashboard import Dashboard, sources
-from pillarbox.ops.queries import consumer_states
+from pillarbox.ops.sql import consumer_states
 from tests.support.cli.processes import Inline
 from tests.support.cli.shop import Shop, parked_event
 from tests.support.ops.dashboard import SECRET, DashboardHarness, DashboardPage, login, on_servers

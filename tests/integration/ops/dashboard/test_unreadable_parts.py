@@ -12,7 +12,7 @@ from uuid import uuid4
 import pytest
 from sqlalchemy import Connection, Engine, make_url
 
-from pillarbox.core.inbox import heartbeats
+from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.db.connections.engines import Timeouts
 from pillarbox.ops.doctor.sql.server import REQUIRED_PRIVILEGES, TABLES
 from pillarbox.ops.status.wiring import collect_backlog

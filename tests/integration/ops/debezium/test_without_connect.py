@@ -17,14 +17,14 @@ from sqlalchemy.orm import Session
 from pillarbox import Event, Exchange, Outbox
 from pillarbox.brokers.kafka.reader import KafkaTopicReader
 from pillarbox.brokers.resolved import ResolvedBroker
-from pillarbox.core.relay.repair.sql import requeue_deliveries
 from pillarbox.core.relay.sql.debezium import use_connector, use_relays
+from pillarbox.core.relay.sql.repair.changes import requeue_deliveries
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.migrations.install import install
-from pillarbox.db.queries.deliveries import read_deliveries
-from pillarbox.db.queries.events import get_by_row_ids
 from pillarbox.db.schema import outbox_event
+from pillarbox.db.sql.deliveries import read_deliveries
+from pillarbox.db.sql.events import get_by_row_ids
 from pillarbox.errors import (
     BrokerMisconfiguredError,
     InvalidEventError,

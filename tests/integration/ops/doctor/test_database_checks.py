@@ -8,9 +8,9 @@ import pytest
 from sqlalchemy import Connection, create_engine, text
 
 from pillarbox import Consumer, Event, Received, install, relay_for
-from pillarbox.core.inbox import heartbeats, parking
-from pillarbox.core.inbox.deduplication_sql import insert_record
 from pillarbox.core.inbox.failures import Failure
+from pillarbox.core.inbox.sql import heartbeats, parking
+from pillarbox.core.inbox.sql.records import insert_record
 from pillarbox.core.relay.sql.registration import Registration
 from pillarbox.ops.doctor import Options, Verdict, examine
 from pillarbox.support.config import Config

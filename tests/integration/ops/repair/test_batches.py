@@ -8,13 +8,13 @@ from sqlalchemy import Engine
 from sqlalchemy.event import listen, remove
 
 from pillarbox import install
-from pillarbox.core.inbox import parking
 from pillarbox.core.inbox.failures import Failure
-from pillarbox.core.relay.repair.failures import FailureFilter
+from pillarbox.core.inbox.sql import parking
+from pillarbox.core.relay.sql.repair.failures import FailureFilter
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.ops.queries.failures import ConsumerOwner, Failures, RelayOwner
 from pillarbox.ops.repair.plan import make_plan
+from pillarbox.ops.sql.failures import ConsumerOwner, Failures, RelayOwner
 from tests.support.cli.fixtures import inline as inline
 from tests.support.cli.processes import Inline
 from tests.support.outbox.sql_outbox import SqlOutbox

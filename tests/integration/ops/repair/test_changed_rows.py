@@ -6,13 +6,13 @@ from typing import Literal
 
 import pytest
 
-from pillarbox.core.relay.repair import sql as repair_sql
-from pillarbox.core.relay.repair.failures import FailureFilter, FailureRow, iter_failed_rows
+from pillarbox.core.relay.sql.repair import changes as repair_sql
+from pillarbox.core.relay.sql.repair.failures import FailureFilter, FailureRow, iter_failed_rows
 from pillarbox.core.relay.store import EVERY_KEY
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.db.queries.deliveries import DeliveryState, read_deliveries
-from pillarbox.db.queries.event_rows import ERASED_CONTENT_TYPE
-from pillarbox.db.queries.events import get_by_row_ids
+from pillarbox.db.sql.deliveries import DeliveryState, read_deliveries
+from pillarbox.db.sql.event_rows import ERASED_CONTENT_TYPE
+from pillarbox.db.sql.events import get_by_row_ids
 from pillarbox.events.destination import Destination
 from tests.support.outbox.races import before_statement, count_locked
 from tests.support.outbox.sql_outbox import SqlOutbox

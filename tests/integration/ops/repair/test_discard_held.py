@@ -5,10 +5,10 @@ import json
 import pytest
 
 from pillarbox import Event, Outbox
-from pillarbox.core.relay.repair.failures import FailureFilter
+from pillarbox.core.relay.sql.repair.failures import FailureFilter
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.ops.queries.failures import Failures, RelayOwner
 from pillarbox.ops.repair.plan import make_plan
+from pillarbox.ops.sql.failures import Failures, RelayOwner
 from tests.support.cli.fixtures import inline as inline
 from tests.support.cli.processes import Inline
 from tests.support.cli.shop import Shop, parked_event

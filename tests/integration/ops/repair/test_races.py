@@ -10,19 +10,19 @@ from sqlalchemy import Engine, create_engine, text
 from sqlalchemy.orm import Session
 
 from pillarbox import Event, FailurePolicy, Pillarbox, Received, RetryPolicy
-from pillarbox.core.inbox import operator_actions
-from pillarbox.core.inbox.deduplication_sql import insert_records
 from pillarbox.core.inbox.failures import Failure
-from pillarbox.core.inbox.parking import NewEvent, hash_key
-from pillarbox.core.inbox.parking import park as park_in_inbox
-from pillarbox.core.relay.repair.failures import FailureFilter
-from pillarbox.core.relay.repair.redirect import Redirect
+from pillarbox.core.inbox.sql import operator_actions
+from pillarbox.core.inbox.sql.parking import NewEvent, hash_key
+from pillarbox.core.inbox.sql.parking import park as park_in_inbox
+from pillarbox.core.inbox.sql.records import insert_records
+from pillarbox.core.relay.sql.repair.failures import FailureFilter
+from pillarbox.core.relay.sql.repair.redirect import Redirect
 from pillarbox.core.relay.store import SettleResult
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.ops.queries.failures import ConsumerOwner, Failures, RelayOwner
 from pillarbox.ops.repair.actions import Action
 from pillarbox.ops.repair.outcomes import Skipped
 from pillarbox.ops.repair.plan import Plan, make_plan
+from pillarbox.ops.sql.failures import ConsumerOwner, Failures, RelayOwner
 from services.waiting import wait_until
 from tests.support.cli.fixtures import inline as inline
 from tests.support.cli.processes import Inline

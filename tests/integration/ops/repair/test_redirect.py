@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from pillarbox.core.relay.repair import redirect
-from pillarbox.core.relay.repair.redirect import Redirect
+from pillarbox.core.relay.sql.repair import redirect
+from pillarbox.core.relay.sql.repair.redirect import Redirect
 from pillarbox.core.relay.store import EVERY_KEY
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import UnsupportedWithDebeziumError

@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from pillarbox.core.relay.repair import unsent
+from pillarbox.core.relay.sql.repair import unsent
 from pillarbox.core.relay.store import EVERY_KEY, Delivery
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.events.destination import Destination

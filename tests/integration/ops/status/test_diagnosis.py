@@ -17,11 +17,11 @@ from pillarbox.core.relay.store import Attempt, DeliveryKey
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.queries import backlog, incidents, orphans
-from pillarbox.db.queries.backlog import OTHER_DESTINATIONS
-from pillarbox.db.queries.event_rows import delete_events
+from pillarbox.db.sql import backlog, incidents, orphans
+from pillarbox.db.sql.backlog import OTHER_DESTINATIONS
+from pillarbox.db.sql.event_rows import delete_events
 from pillarbox.errors import ConfigError, DatabaseUnavailableError
-from pillarbox.ops.queries.findings import Finding
+from pillarbox.ops.sql.findings import Finding
 from pillarbox.ops.status import locks
 from pillarbox.ops.status.monitor import MONITOR_TIMEOUTS, Monitor, acknowledge
 from pillarbox.support.config.retry import RetryPolicy

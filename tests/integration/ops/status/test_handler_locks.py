@@ -7,9 +7,9 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
 
 from pillarbox import Received, install
-from pillarbox.core.inbox import heartbeats
+from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.db.connections.engines import create_own_engine
-from pillarbox.ops.queries.findings import Finding
+from pillarbox.ops.sql.findings import Finding
 from pillarbox.ops.status.diagnose import database
 from pillarbox.ops.status.monitor import Monitor
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness

@@ -8,9 +8,9 @@ from sqlalchemy import Connection, create_engine
 
 from pillarbox import ConsumerSettings, Event, Pillarbox, Received, relay_for
 from pillarbox.brokers.resolved import ResolvedBroker
-from pillarbox.core.inbox import heartbeats
-from pillarbox.ops.queries.findings import Finding
-from pillarbox.ops.queries.snapshot import Facts
+from pillarbox.core.inbox.sql import heartbeats
+from pillarbox.ops.sql.findings import Finding
+from pillarbox.ops.sql.snapshot import Facts
 from pillarbox.ops.status import subscriptions
 from pillarbox.ops.status.diagnose import consumers
 from pillarbox.ops.status.monitor import Monitor

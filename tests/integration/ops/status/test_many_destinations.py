@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 from pillarbox.db.connections.engines import create_own_engine
-from pillarbox.ops.queries.facts import read_recent_destinations
+from pillarbox.ops.sql.facts import read_recent_destinations
 from tests.support.cli.shop import Shop
 
 COUNT = 100_000

@@ -10,9 +10,9 @@ from datetime import UTC, datetime
 
 import pytest
 
-from pillarbox.db.queries.backlog import DestinationBacklog
+from pillarbox.db.sql.backlog import DestinationBacklog
 from pillarbox.errors import ConfigError, ListenError
-from pillarbox.ops.queries.snapshot import Backlog, Facts, HoldFacts
+from pillarbox.ops.sql.snapshot import Backlog, Facts, HoldFacts
 from pillarbox.ops.status.diagnose.events import check_held_keys
 from pillarbox.ops.telemetry import server
 from pillarbox.ops.telemetry.backlog import BacklogReading

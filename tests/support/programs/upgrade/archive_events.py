@@ -4,7 +4,7 @@ import os
 
 from sqlalchemy import create_engine, select
 
-from pillarbox.core.retention.archive import copy_to_archive, create_archive
+from pillarbox.core.retention.sql.archive import copy_to_archive, create_archive
 from pillarbox.db.schema import outbox_archive, outbox_archive_delivery, outbox_event
 
 with create_engine(os.environ["DATABASE_URL"]).begin() as connection:

@@ -28,7 +28,7 @@ from pillarbox.core.consumer.scheduling.jobs import (
     WorkerResult,
 )
 from pillarbox.core.consumer.transactions.inbox_transaction import DatabaseFailure, DatabaseFailureKind
-from pillarbox.core.inbox.claims import ParkedEvent
+from pillarbox.core.inbox.sql.claims import ParkedEvent
 from pillarbox.errors import (
     DatabaseUnavailableError,
     DeserializationError,

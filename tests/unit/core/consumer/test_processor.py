@@ -36,9 +36,9 @@ from pillarbox.core.consumer.transactions.inbox_transaction import (
     Held,
     PartlyCommitted,
 )
-from pillarbox.core.inbox.claims import ParkedEvent
 from pillarbox.core.inbox.failures import Failure
-from pillarbox.core.inbox.parking import hash_event_id, hash_key
+from pillarbox.core.inbox.sql.claims import ParkedEvent
+from pillarbox.core.inbox.sql.parking import hash_event_id, hash_key
 from pillarbox.effects.tracking import mark_unresolved
 from pillarbox.errors import UnknownTaskError
 from pillarbox.events.message import ID, OCCURRED_AT, TYPE

@@ -8,7 +8,7 @@ from typing import Protocol
 import pytest
 
 from pillarbox.core.outbox.sql import insert
-from pillarbox.core.relay.repair.sql import replay
+from pillarbox.core.relay.sql.repair.changes import replay
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.store import Store
 from pillarbox.db.connections.engines import create_own_engine

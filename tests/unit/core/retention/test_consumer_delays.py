@@ -5,7 +5,7 @@ import math
 import pytest
 
 from pillarbox.brokers.subscriptions import Subscription
-from pillarbox.core.inbox.heartbeats import CONNECTING, Heartbeat, Report
+from pillarbox.core.inbox.sql.heartbeats import CONNECTING, Heartbeat, Report
 from pillarbox.core.retention.consumer_delays import Delay, Evidence, History, update_delays
 
 DAY = 86_400.0

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pillarbox.core.retention.policy import Throttle
-from pillarbox.db.queries.event_rows import count_within_bytes, group_ids
+from pillarbox.db.sql.event_rows import count_within_bytes, group_ids
 from pillarbox.errors import ConfigError
 from pillarbox.support.config.models import RetentionConfig
 

@@ -9,8 +9,8 @@ from typing import Any, Literal, NamedTuple, Union, get_args, get_origin, get_ty
 import pytest
 from jinja2 import Environment, StrictUndefined
 
-from pillarbox.core.inbox.heartbeats import Report
-from pillarbox.db.queries.deliveries import DeliveryState
+from pillarbox.core.inbox.sql.heartbeats import Report
+from pillarbox.db.sql.deliveries import DeliveryState
 from pillarbox.ops.dashboard import DashboardOptions, User
 from pillarbox.ops.dashboard.cache import QueryResult
 from pillarbox.ops.dashboard.redaction import PLAIN_TYPES, redact_for

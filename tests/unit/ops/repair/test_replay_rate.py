@@ -8,12 +8,12 @@ import pytest
 from sqlalchemy import text
 
 from pillarbox import Event, Outbox, install
-from pillarbox.core.relay.repair.failures import FailureFilter
+from pillarbox.core.relay.sql.repair.failures import FailureFilter
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.ops.queries.failures import RelayOwner
 from pillarbox.ops.repair.actions import BATCH_SIZE, apply, take_snapshot
+from pillarbox.ops.sql.failures import RelayOwner
 from tests.support.store.harness import ManualRelay, park
 
 

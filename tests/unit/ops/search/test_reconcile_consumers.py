@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from pillarbox.core.inbox.heartbeats import Heartbeat, Report
+from pillarbox.core.inbox.sql.heartbeats import Heartbeat, Report
 from pillarbox.ops.search.reconcile.consumers import ConsumerRecords, ConsumerScope
 from pillarbox.ops.search.reconcile.scratch import Route
 

@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 
 from pillarbox.brokers import Subscription
-from pillarbox.core.inbox.heartbeats import Heartbeat, Minute, Report, RunningHandler
-from pillarbox.core.inbox.pauses import Pause
+from pillarbox.core.inbox.sql.heartbeats import Heartbeat, Minute, Report, RunningHandler
+from pillarbox.core.inbox.sql.pauses import Pause
 from pillarbox.core.retention.consumer_delays import Delay
 from pillarbox.ops.dashboard.pipeline import build_pipeline
-from pillarbox.ops.queries.consumer_health import ParkedFacts, ParkedGroup, combine
-from pillarbox.ops.queries.findings import Finding
-from pillarbox.ops.queries.paused_consumers import PausedConsumer
-from pillarbox.ops.queries.snapshot import Facts, RetentionFacts
+from pillarbox.ops.sql.consumer_health import ParkedFacts, ParkedGroup, combine
+from pillarbox.ops.sql.findings import Finding
+from pillarbox.ops.sql.paused_consumers import PausedConsumer
+from pillarbox.ops.sql.snapshot import Facts, RetentionFacts
 from pillarbox.ops.status.coverage import list_not_checked
 from pillarbox.ops.status.diagnose.consumers import check_consumer_health
 from pillarbox.ops.status.diagnose.retention import check_table_growth

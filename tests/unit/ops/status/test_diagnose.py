@@ -9,11 +9,11 @@ from typing import get_args
 import pytest
 
 from pillarbox.core.relay.store import OutageCause
-from pillarbox.db.queries.audit_log import Response
-from pillarbox.db.queries.backlog import MinuteStats
+from pillarbox.db.sql.audit_log import Response
+from pillarbox.db.sql.backlog import MinuteStats
 from pillarbox.errors import DatabaseBusyError
 from pillarbox.ops.dashboard.overview import find_blocker
-from pillarbox.ops.queries.snapshot import Backlog, BlockingSession, Facts, HoldFacts, PartitionFacts, RelayFacts
+from pillarbox.ops.sql.snapshot import Backlog, BlockingSession, Facts, HoldFacts, PartitionFacts, RelayFacts
 from pillarbox.ops.status.causes import CAUSES, Repair
 from pillarbox.ops.status.diagnose import diagnose
 from pillarbox.support.text.masking import printable

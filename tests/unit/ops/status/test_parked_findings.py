@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from pillarbox.core.inbox.heartbeats import Heartbeat, Report
-from pillarbox.ops.queries.consumer_health import ParkedFacts, ParkedGroup, combine
-from pillarbox.ops.queries.findings import Finding
-from pillarbox.ops.queries.snapshot import Facts
+from pillarbox.core.inbox.sql.heartbeats import Heartbeat, Report
+from pillarbox.ops.sql.consumer_health import ParkedFacts, ParkedGroup, combine
+from pillarbox.ops.sql.findings import Finding
+from pillarbox.ops.sql.snapshot import Facts
 from pillarbox.ops.status.diagnose.parked import check_parked_events
 
 ONE_DEAD = ParkedGroup("orders", "DEAD", "dead", events=1, keys=1, size=0, age=60.0)

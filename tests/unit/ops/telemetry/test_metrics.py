@@ -10,7 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from pillarbox.core.relay import RelayStats
 from pillarbox.errors import DatabaseUnavailableError
-from pillarbox.ops.queries.snapshot import Backlog
+from pillarbox.ops.sql.snapshot import Backlog
 from pillarbox.ops.telemetry.backlog import BacklogCache, BacklogReading
 from pillarbox.ops.telemetry.metrics import (
     NON_COUNTER_STATS,

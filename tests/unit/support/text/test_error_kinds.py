@@ -7,7 +7,7 @@ from uuid import UUID
 
 import pytest
 
-from pillarbox.ops.queries.failure_groups import FailureGroup, FailureSummary, Grouper
+from pillarbox.ops.sql.failure_groups import FailureGroup, FailureSummary, Grouper
 from pillarbox.support.text.error_kinds import error_kind
 
 

@@ -18,8 +18,8 @@ from pillarbox.core.consumer.reporting.error_reporting import InternalErrors, is
 from pillarbox.core.consumer.reporting.stats import ConsumerStats
 from pillarbox.core.consumer.settings import FailurePolicy
 from pillarbox.core.consumer.transactions.handler_sessions import HandlerSessions
-from pillarbox.core.inbox.pauses import Pause
 from pillarbox.core.inbox.reserved_records import reserve_name
+from pillarbox.core.inbox.sql.pauses import Pause
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.outages import OutageTracker
 from pillarbox.events.queue_traits import QueueTraits

@@ -16,8 +16,8 @@ from sqlalchemy import Connection
 from pillarbox.core.consumer.coordination.context import ConsumerContext
 from pillarbox.core.consumer.settings import StartAt
 from pillarbox.core.consumer.transactions.shared_connections import SharedConnections
-from pillarbox.core.inbox import handler_records, heartbeats
-from pillarbox.core.inbox.handler_records import HandlerRecords
+from pillarbox.core.inbox.sql import handler_records, heartbeats
+from pillarbox.core.inbox.sql.handler_records import HandlerRecords
 from pillarbox.core.retention.redelivery import has_messages_older_than
 from pillarbox.errors import AccessDeniedError, DatabaseError, PillarboxError, StartNotChosenError, UnknownMembersError
 from pillarbox.support.text.logs import get_logger

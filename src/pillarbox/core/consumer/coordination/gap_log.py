@@ -7,7 +7,7 @@ from functools import partial
 
 from pillarbox.brokers.gaps import GapLog
 from pillarbox.core.consumer.transactions.shared_connections import SharedConnections
-from pillarbox.core.inbox import gaps
+from pillarbox.core.inbox.sql import gaps
 
 
 class InboxGapLog(GapLog):

@@ -1,7 +1,7 @@
 """Find a poison event, which crashes the consumer's process, and dead-letter it.
 
 Crashes are counted on claims: if a process dies while it has claimed a parked event, the claim expires, and the process
-that takes it over counts a crash (``core/inbox/claims.py``).
+that takes it over counts a crash (``core/inbox/sql/claims.py``).
 
 1. New events normally run without a claim. After several crashes in a row, a process therefore parks and claims the
    first messages that it receives. From then on, the poison event delays only its own key.
@@ -24,8 +24,8 @@ from sqlalchemy import Connection
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.core.consumer.coordination.context import ConsumerContext
 from pillarbox.core.consumer.scheduling.jobs import Job, JobOutcome, Park, Postpone
-from pillarbox.core.inbox import heartbeats
 from pillarbox.core.inbox.failures import Failure
+from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.raw_sql import execute
 from pillarbox.support.text.logs import get_logger

@@ -15,7 +15,7 @@ from sqlalchemy import Connection
 from pillarbox.core.consumer.reporting.error_reporting import describe_database_error, is_bug
 from pillarbox.core.consumer.scheduling.worker_limits import SharedLimit
 from pillarbox.core.consumer.transactions.parking_connection import ParkingConnection
-from pillarbox.core.inbox import heartbeats
+from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.db.connections.pooler import leads_to_pooler
 from pillarbox.effects.database import has_effects
 from pillarbox.support.text.logs import get_logger

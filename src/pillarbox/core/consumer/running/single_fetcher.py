@@ -17,7 +17,7 @@ from math import inf
 from typing import Final
 
 from pillarbox.brokers.consuming import CompetingSource, IncomingMessage
-from pillarbox.core.inbox.fetch_leases import LeaseOwner
+from pillarbox.core.inbox.sql.fetch_leases import LeaseOwner
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.connections.sharing import SharedPool, shared_pool
 from pillarbox.db.outages import OutageTracker

@@ -11,8 +11,8 @@ from sqlalchemy.exc import DBAPIError, OperationalError
 from pillarbox.brokers.greenlets import detect_monkey_patching
 from pillarbox.core.consumer.transactions.connection_pool import Borrower, OpenConnection
 from pillarbox.core.consumer.transactions.isolation import Isolation, level_error
-from pillarbox.core.inbox.deduplication_sql import QUALIFY_KEY
 from pillarbox.core.inbox.own_schema import pin_inbox_schema
+from pillarbox.core.inbox.sql.records import QUALIFY_KEY
 from pillarbox.db.application.transaction_state import driver_of
 from pillarbox.db.connections.execution_options import BEGIN_OPTION
 from pillarbox.db.connections.network_timeouts import (

@@ -15,10 +15,10 @@ from sqlalchemy import Connection
 from pillarbox.brokers.consuming import StoredRecord
 from pillarbox.db import clock, modes
 from pillarbox.db.dialects.base import KeyIndex
-from pillarbox.db.queries import incidents
-from pillarbox.db.queries.event_rows import delete_rows, read_partition_count
-from pillarbox.db.queries.outbox_state import read_state, write_state
 from pillarbox.db.raw_sql import fetch
+from pillarbox.db.sql import incidents
+from pillarbox.db.sql.event_rows import delete_rows, read_partition_count
+from pillarbox.db.sql.outbox_state import read_state, write_state
 from pillarbox.errors import PublisherMismatchError
 
 IS_UNCONFIRMED: Final = (

@@ -25,8 +25,8 @@ from pillarbox.core.relay.store import Attempt, Delivery
 from pillarbox.db import clock
 from pillarbox.db.error_translation import translate_error
 from pillarbox.db.outages import OutageTracker
-from pillarbox.db.queries import audit_log, backlog, orphans
 from pillarbox.db.schema import outbox_attempt, outbox_audit, sanitize_error
+from pillarbox.db.sql import audit_log, backlog, orphans
 from pillarbox.errors import DatabaseError
 from pillarbox.support.text.logs import get_logger
 

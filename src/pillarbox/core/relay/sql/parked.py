@@ -15,8 +15,8 @@ from pillarbox.core.relay.sql.statements import HOLDS, PARKED, Statements, sql_l
 from pillarbox.core.relay.store import EVERY_KEY, Hold, OrderingKey
 from pillarbox.db import clock
 from pillarbox.db.dialects import SQLITE, Dialect, dialect_of
-from pillarbox.db.queries.event_rows import detect_lock_clause
 from pillarbox.db.raw_sql import chunked, fetch
+from pillarbox.db.sql.event_rows import detect_lock_clause
 
 SCAN_PAGE_SIZE: Final = 100
 """The number of rows per partition that `LostHoldScanner` reads in one scan, however many rows are parked."""

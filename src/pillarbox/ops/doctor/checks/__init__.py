@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from pillarbox.ops.doctor.context import CheckContext
 from pillarbox.ops.doctor.report import Evidence, Verdict
-from pillarbox.ops.queries.findings import Finding
+from pillarbox.ops.sql.findings import Finding
 from pillarbox.ops.status.monitor import Status
 
 CheckFunction = Callable[[CheckContext], Iterator[Evidence]]

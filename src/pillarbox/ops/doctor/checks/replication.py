@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from pillarbox.db import modes
-from pillarbox.db.queries.outbox_state import read_mode
+from pillarbox.db.sql.outbox_state import read_mode
 from pillarbox.ops.doctor.checks import check, passed, unknown, warned
 from pillarbox.ops.doctor.context import CheckContext, CheckedDatabase
 from pillarbox.ops.doctor.report import Evidence

@@ -14,7 +14,7 @@ from pillarbox.core.relay.sql.sqlite import SqliteStatements
 from pillarbox.core.relay.store import Span
 from pillarbox.db import clock
 from pillarbox.db.naming import naming_of
-from pillarbox.db.queries.event_rows import parse_more_destinations
+from pillarbox.db.sql.event_rows import parse_more_destinations
 from pillarbox.events.destination import Destination, is_task
 
 SAMPLE_SIZE: Final = 1_000

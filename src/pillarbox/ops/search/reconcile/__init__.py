@@ -19,9 +19,8 @@ from typing import BinaryIO, Final
 
 from pillarbox.db import clock
 from pillarbox.db.inspection import check_schema, is_inbox_only
-from pillarbox.db.queries import events
+from pillarbox.db.sql import events
 from pillarbox.errors import ConfigError, DatabaseUnavailableError, InvalidFileError
-from pillarbox.ops.queries.systems import Gap, OutboxAccess, Systems, record_failure
 from pillarbox.ops.search.find import resolve_time
 from pillarbox.ops.search.reconcile.classify import (
     BenignReason,
@@ -33,6 +32,7 @@ from pillarbox.ops.search.reconcile.classify import (
 from pillarbox.ops.search.reconcile.collect import Collector, Scope
 from pillarbox.ops.search.reconcile.discrepancies import Discrepancy, DiscrepancyKind
 from pillarbox.ops.search.reconcile.scratch import Observation, ScratchStore, open_scratch_store
+from pillarbox.ops.sql.systems import Gap, OutboxAccess, Systems, record_failure
 
 __all__ = ["Report", "Scope", "reconcile"]
 

@@ -21,18 +21,23 @@ from typing import Any, Final
 from sqlalchemy import Connection
 
 from pillarbox.brokers.consuming import TopicReader
-from pillarbox.core.inbox import event_types, heartbeats
+from pillarbox.core.inbox.sql import event_types, heartbeats
 from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.db.queries import events
-from pillarbox.db.queries.audit_log import read_responses
-from pillarbox.db.queries.deliveries import DeliveryState, read_deliveries, read_oldest_published
-from pillarbox.db.queries.events import EventFilter, EventRow
-from pillarbox.db.queries.states import STATE_NAMES
+from pillarbox.db.sql import events
+from pillarbox.db.sql.audit_log import read_responses
+from pillarbox.db.sql.deliveries import DeliveryState, read_deliveries, read_oldest_published
+from pillarbox.db.sql.events import EventFilter, EventRow
+from pillarbox.db.sql.states import STATE_NAMES
 from pillarbox.errors import SourceMissingError
 from pillarbox.events.destination import Destination, is_task
-from pillarbox.ops.queries import inbox, parked_health
-from pillarbox.ops.queries.systems import (
+from pillarbox.ops.search.find import TimeOrAge
+from pillarbox.ops.search.reconcile.classify import ConsumerState, Expectations, TopicState
+from pillarbox.ops.search.reconcile.consumers import ConsumerRecords, ConsumerScope, join_names
+from pillarbox.ops.search.reconcile.scratch import Observation, Route, ScratchStore
+from pillarbox.ops.search.reconcile.user_query import stream_event_ids
+from pillarbox.ops.sql import inbox, parked_health
+from pillarbox.ops.sql.systems import (
     BROKER,
     NO_INBOX,
     Gap,
@@ -42,11 +47,6 @@ from pillarbox.ops.queries.systems import (
     build_unreadable_broker_gap,
     record_failure,
 )
-from pillarbox.ops.search.find import TimeOrAge
-from pillarbox.ops.search.reconcile.classify import ConsumerState, Expectations, TopicState
-from pillarbox.ops.search.reconcile.consumers import ConsumerRecords, ConsumerScope, join_names
-from pillarbox.ops.search.reconcile.scratch import Observation, Route, ScratchStore
-from pillarbox.ops.search.reconcile.user_query import stream_event_ids
 
 _TIME_MARGIN: Final = timedelta(seconds=60)
 """Business rows precede their events and clocks differ, so other systems are read from this long before `since`."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from pillarbox.events.ids import is_derived_id
-from pillarbox.ops.queries.systems import Systems
 from pillarbox.ops.search.find import parse_event_id
 from pillarbox.ops.search.trace.collect import TraceFacts, collect_facts
 from pillarbox.ops.search.trace.timeline import Step, Verdict, build_timeline, build_verdict
+from pillarbox.ops.sql.systems import Systems
 
 __all__ = ["Step", "Trace", "TraceFacts", "Verdict", "trace"]
 

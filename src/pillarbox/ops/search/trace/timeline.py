@@ -7,14 +7,14 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal
 
-from pillarbox.db.queries.deliveries import DeliveryState
-from pillarbox.db.queries.states import STATE_NAMES
-from pillarbox.effects.sql import Resolution
+from pillarbox.db.sql.deliveries import DeliveryState
+from pillarbox.db.sql.states import STATE_NAMES
+from pillarbox.effects.sql.records import Resolution
 from pillarbox.events.destination import is_task
-from pillarbox.ops.queries.inbox import IN_DOUBT_STATES, EffectRow
-from pillarbox.ops.queries.parked_health import ParkedRow
-from pillarbox.ops.queries.systems import format_consumer_options
 from pillarbox.ops.search.trace.collect import ConsumerRecord, OutboxRecord, Presence, TraceFacts
+from pillarbox.ops.sql.inbox import IN_DOUBT_STATES, EffectRow
+from pillarbox.ops.sql.parked_health import ParkedRow
+from pillarbox.ops.sql.systems import format_consumer_options
 from pillarbox.support.text.commands import quote_arguments, shell_quote
 from pillarbox.support.text.i18n import gettext
 

@@ -8,9 +8,9 @@ from datetime import timedelta
 from typing import Final
 
 from pillarbox.errors import AccessDeniedError, SchemaMismatchError, StatementRejectedError, TablesMissingError
-from pillarbox.ops.queries.consumer_health import GRACE_SECONDS
-from pillarbox.ops.queries.findings import Finding, Severity
-from pillarbox.ops.queries.snapshot import Facts
+from pillarbox.ops.sql.consumer_health import GRACE_SECONDS
+from pillarbox.ops.sql.findings import Finding, Severity
+from pillarbox.ops.sql.snapshot import Facts
 from pillarbox.ops.status.diagnose.consumers import CRITICAL_SECONDS
 from pillarbox.support.text.commands import shell_quote
 from pillarbox.support.text.i18n import gettext

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from pillarbox.ops.queries.findings import Finding
-from pillarbox.ops.queries.snapshot import MAX_UNCONFIRMED_SECONDS, Facts
+from pillarbox.ops.sql.findings import Finding
+from pillarbox.ops.sql.snapshot import MAX_UNCONFIRMED_SECONDS, Facts
 from pillarbox.support.text.i18n import gettext
 
 

@@ -7,8 +7,8 @@ from difflib import SequenceMatcher
 from typing import Final
 
 from pillarbox.events.destination import is_task
-from pillarbox.ops.queries.findings import Finding
-from pillarbox.ops.queries.snapshot import LATE_SECONDS, Facts
+from pillarbox.ops.sql.findings import Finding
+from pillarbox.ops.sql.snapshot import LATE_SECONDS, Facts
 from pillarbox.ops.status.causes import CAUSES
 from pillarbox.support.text.commands import quote_arguments, shell_quote
 from pillarbox.support.text.i18n import gettext, ngettext

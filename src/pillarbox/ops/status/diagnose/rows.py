@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from pillarbox.ops.queries.findings import Finding
-from pillarbox.ops.queries.publications import MAX_FAILURES, PublicationFacts
-from pillarbox.ops.queries.snapshot import Facts
+from pillarbox.ops.sql.findings import Finding
+from pillarbox.ops.sql.publications import MAX_FAILURES, PublicationFacts
+from pillarbox.ops.sql.snapshot import Facts
 from pillarbox.support.text.commands import quote_arguments
 from pillarbox.support.text.i18n import gettext
 

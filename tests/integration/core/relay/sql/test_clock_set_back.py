@@ -3,11 +3,11 @@
 import pytest
 
 from pillarbox import install
-from pillarbox.core.inbox import heartbeats
+from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.core.relay.store import Span
 from pillarbox.db import clock
-from pillarbox.db.queries import incidents
-from pillarbox.ops.queries.facts import read_relays
+from pillarbox.db.sql import incidents
+from pillarbox.ops.sql.facts import read_relays
 from pillarbox.ops.status.monitor import Monitor, acknowledge
 from tests.support.outbox.sql_outbox import SqlOutbox
 from tests.support.store.harness import event, hold_on, park

@@ -10,16 +10,16 @@ import pytest
 from pillarbox.brokers.database.connection import OutboxDatabase
 from pillarbox.brokers.database.publisher import DatabasePublisher
 from pillarbox.brokers.publishing import Confirmed
-from pillarbox.core.relay.repair.sql import requeue_deliveries
 from pillarbox.core.relay.sql.lost_commits import RewindDetector, SeenEvent, message_exists, report_rewind
+from pillarbox.core.relay.sql.repair.changes import requeue_deliveries
 from pillarbox.core.relay.sql.settling import is_true
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.store import Delivery, PublishedMessage, ReadResult
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.queries.deliveries import read_deliveries
-from pillarbox.db.queries.events import get_by_row_ids
+from pillarbox.db.sql.deliveries import read_deliveries
+from pillarbox.db.sql.events import get_by_row_ids
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.destination import Destination
 from tests.support.outbox.sql_outbox import SqlOutbox

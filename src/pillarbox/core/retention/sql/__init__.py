@@ -1,0 +1,1 @@
+"""The SQL that selects, archives and deletes old events and inbox records."""
