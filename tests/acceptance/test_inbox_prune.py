@@ -4,7 +4,7 @@ from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.core.inbox.sql.records import insert_records
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.ops.dashboard.audit import read_inbox_entries
+from pillarbox.ops.sql.audit import read_inbox_entries
 from tests.support.cli.processes import Inline
 from tests.support.cli.shop import Shop
 

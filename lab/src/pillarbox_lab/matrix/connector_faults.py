@@ -22,8 +22,8 @@ from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.debezium.connect import PLUGIN_CLASS, ConnectClient, Connector
 from pillarbox.ops.debezium.manager import ConnectorManager
-from pillarbox.ops.debezium.receipts import write_receipts
 from pillarbox.ops.debezium.settings import NO_LOSS, ConnectorOptions, bootstrap_servers
+from pillarbox.ops.debezium.sql.receipts import write_receipts
 from pillarbox.support.text.i18n import gettext
 from pillarbox_lab.connect_worker import LocalWorker
 from pillarbox_lab.errors import LabError

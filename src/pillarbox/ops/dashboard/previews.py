@@ -8,14 +8,11 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
-from sqlalchemy import Connection, select
+from sqlalchemy import Connection
 
 from pillarbox.core.relay.sql.repair.changes import ordering_key_of
-from pillarbox.core.relay.sql.repair.failures import PAGE_SIZE, FailureFilter, FailureRow, iter_failed_rows
+from pillarbox.core.relay.sql.repair.failures import FailureFilter, iter_failed_rows
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.db.dialects import with_index
-from pillarbox.db.raw_sql import chunked
-from pillarbox.db.schema import outbox_repair
 from pillarbox.db.sql import events
 from pillarbox.db.sql.deliveries import (
     DeliveryState,
@@ -25,9 +22,9 @@ from pillarbox.db.sql.deliveries import (
 )
 from pillarbox.db.sql.orphans import find_known_orphans
 from pillarbox.events.partitions import UNORDERED
-from pillarbox.ops.dashboard.audit import name_events
 from pillarbox.ops.repair.actions import ConsumerSnapshot, FailureSnapshot, RelayFailureSnapshot
 from pillarbox.ops.sql import consumer_failures, holds
+from pillarbox.ops.sql.audit import name_events
 from pillarbox.ops.sql.failure_groups import (
     FailureGroups,
     FailureSummary,
@@ -96,19 +93,8 @@ def preview_relay_failures(
         content=content,
         held_events=len(held),
         held_keys=held_keys,
-        released=_count_released(connection, rows),
+        released=holds.count_released(connection, rows),
     )
-
-
-def _count_released(connection: Connection, rows: Sequence[FailureRow]) -> int:
-    repair = outbox_repair.c
-    query = select(repair.id, repair.destination_no).where(repair.action == "release")
-    query = with_index(query, outbox_repair, "pillarbox_repair_event")
-
-    released = set[tuple[int, int]]()
-    for page in chunked([row.id for row in rows], PAGE_SIZE):
-        released.update((row.id, row.destination_no) for row in connection.execute(query.where(repair.id.in_(page))))
-    return sum((row.id, row.destination_no) in released for row in rows)
 
 
 def preview_consumer_failures(

@@ -12,13 +12,13 @@ from pillarbox.core.relay.sql.repair.failures import FailureFilter
 from pillarbox.db.sql.deliveries import add_consumer_states
 from pillarbox.db.sql.events import EventFilter
 from pillarbox.errors import InvalidEventIdError
-from pillarbox.ops.dashboard import audit, holds, overview, previews
+from pillarbox.ops.dashboard import holds, overview, previews
 from pillarbox.ops.dashboard.cache import SHORT_WAIT_SECONDS, CachedQuery, QueryResult
 from pillarbox.ops.dashboard.http import BAD_REQUEST, NOT_FOUND, Fields, HttpError
 from pillarbox.ops.dashboard.pipeline import build_pipeline
 from pillarbox.ops.dashboard.sources import Sources
 from pillarbox.ops.search.find import Position, parse_event_id
-from pillarbox.ops.sql import failure_groups
+from pillarbox.ops.sql import audit, failure_groups
 from pillarbox.ops.status import coverage
 from pillarbox.ops.status.diagnose import runbooks
 from pillarbox.ops.status.diagnose.database import count_rewound_minutes, diagnose_database_error

@@ -17,13 +17,14 @@ from pillarbox.db.sql.deliveries import ConsumerState
 from pillarbox.db.sql.events import EventFilter
 from pillarbox.errors import DeadlineExceededError
 from pillarbox.ops import doctor
-from pillarbox.ops.dashboard import audit, consumers
+from pillarbox.ops.dashboard import consumers
 from pillarbox.ops.dashboard.cache import WAIT_SECONDS, CachedQuery, QueryCache
 from pillarbox.ops.dashboard.options import DashboardOptions
 from pillarbox.ops.search.find import Position, SearchResult, find
 from pillarbox.ops.search.reconcile import Report, Scope, reconcile
 from pillarbox.ops.search.trace import Trace, trace
 from pillarbox.ops.search.wiring import open_systems
+from pillarbox.ops.sql import audit
 from pillarbox.ops.sql.consumer_states import read_consumer_states
 from pillarbox.ops.sql.failure_groups import ConsumerMatches, search_consumers
 from pillarbox.ops.sql.systems import InboxAccess, Systems

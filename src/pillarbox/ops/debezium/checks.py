@@ -12,7 +12,7 @@ from typing import Final
 
 from pillarbox.ops.debezium.connect import ConnectorState
 from pillarbox.ops.debezium.databases import ConnectorLog, Offset, parse_offset
-from pillarbox.ops.debezium.receipts import SkippedEvents
+from pillarbox.ops.debezium.sql.receipts import SkippedEvents
 from pillarbox.support.text.wording import counted
 
 _FAR_BEHIND_BYTES: Final = 2**30

@@ -1,4 +1,4 @@
-"""`DatabaseKind`, the interface of the code in ``postgres.py`` and ``mysql.py``, and the values that it works with."""
+"""`DatabaseKind`, the interface of ``sql/postgres.py`` and ``sql/mysql.py``, and the values that it works with."""
 
 from __future__ import annotations
 

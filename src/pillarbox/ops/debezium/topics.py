@@ -7,30 +7,15 @@ from contextlib import closing
 from typing import Final
 
 from confluent_kafka import KafkaException
-from sqlalchemy import Connection
 
 from pillarbox.brokers.kafka.client import KafkaClients
 from pillarbox.brokers.kafka.topics import TopicCache
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.publishing import Unavailable
 from pillarbox.brokers.resolved import ResolvedBroker
-from pillarbox.db.raw_sql import fetch
 from pillarbox.errors import BrokerMisconfiguredError, BrokerUnavailableError
-from pillarbox.events.destination import is_kafka_topic
 
 _TIMEOUT: Final = 10.0
-
-_SELECT_DESTINATIONS: Final = """
-    SELECT destination FROM pillarbox_ready JOIN pillarbox_event USING (id)
-    UNION
-    SELECT destination FROM (SELECT id FROM pillarbox_receipt ORDER BY id DESC LIMIT 1000) r
-    JOIN pillarbox_event USING (id)
-"""
-
-
-def list_topics_in_use(connection: Connection) -> list[str]:
-    """Return the topics of the pending events, and of the newest events that were sent."""
-    return sorted(name for (name,) in fetch(connection, _SELECT_DESTINATIONS) if is_kafka_topic(name))
 
 
 def require_usable_topics(broker: ResolvedBroker, names: Collection[str], consequence: str) -> None:

@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import closing
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
-from typing import Final
 
 from sqlalchemy import Connection
 
-from pillarbox.brokers.database.connection import BrokerDatabase
+from pillarbox.brokers.database.sql import maintenance
 from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.core.inbox.sql.handler_moves import HandlerMove, Selection, plan_move
 from pillarbox.core.inbox.sql.operator_actions import Operator
 from pillarbox.db.connections.credentials import Database
-from pillarbox.db.dialects import dialect_of
 from pillarbox.db.inspection import has_table
-from pillarbox.db.raw_sql import execute
 from pillarbox.db.schema import inbox_event
 from pillarbox.db.sql.audit_log import OpenAuditEntry
 from pillarbox.errors import ConfigError, DatabaseUnavailableError, HandlerMovedError
@@ -27,8 +23,6 @@ from pillarbox.ops.sql.consumer_health import is_running
 from pillarbox.ops.sql.systems import InboxAccess
 from pillarbox.support.config import Config
 from pillarbox.wiring.brokers import list_database_brokers
-
-_BROKER_TIMEOUT_SECONDS: Final = 20.0
 
 
 @dataclass(slots=True)
@@ -131,27 +125,6 @@ def _copy_offsets(outboxes: Mapping[str, Config], old: str, new: str, moves: Seq
     """Let the new consumer continue at the old one's position in each database broker."""
     sources = {source for move in moves for source in move.sources}
     is_renamed = not any(move.remaining for move in moves)
-
-    def copy(connection: Connection) -> None:
-        select = """
-            SELECT p.topic, o.partition_id, o.next_offset
-            FROM pillarbox_broker_offset o
-            JOIN pillarbox_broker_partition p ON p.id = o.partition_id
-            WHERE o.consumer = ?
-        """
-        insert = f"""
-            INSERT INTO pillarbox_broker_offset (consumer, partition_id, next_offset, owner)
-            VALUES (?, ?, ?, '')
-            {dialect_of(connection).on_conflict_ignore("owner")}
-        """
-        for topic, partition_id, offset in execute(connection, select, old).all():
-            if topic in sources or is_renamed:
-                execute(connection, insert, new, partition_id, offset)
-
-        if is_renamed:
-            execute(connection, "DELETE FROM pillarbox_broker_offset WHERE consumer = ?", old)
-
     brokers = {broker.key: broker for config in outboxes.values() for broker in list_database_brokers(config)}
     for broker in brokers.values():
-        with closing(BrokerDatabase(broker.location, _BROKER_TIMEOUT_SECONDS)) as database:
-            database.write(copy)
+        maintenance.copy_offsets(broker.location, old, new, sources, is_renamed=is_renamed)

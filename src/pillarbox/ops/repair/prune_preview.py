@@ -18,10 +18,8 @@ from pillarbox.core.retention.sql.selection import (
     scan_dead_letters,
     scan_receipts,
 )
-from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.db.raw_sql import fetch
-from pillarbox.ops.sql.facts import count_deliveries
+from pillarbox.ops.sql.facts import count_deliveries, read_oldest_ages
 from pillarbox.support.config.models import RetentionConfig
 
 _PAGE_SIZE: Final = 1_000
@@ -61,7 +59,7 @@ def preview(database: Transactions, retention: RetentionConfig, waits: Waits | N
         prunable[state] = _sum_pages(database, partial(_count_dead_page, state=state, scope=scope))
 
     counts = database.read(count_deliveries).counts
-    ages = database.read(_read_oldest_ages)
+    ages = database.read(read_oldest_ages)
     states = {state: StateCount(count, ages.get(state), prunable.get(state, 0)) for state, count in counts.items()}
     batches = sum(-(-count // retention.batch) for count in prunable.values())  # The division rounds up.
     return Preview(states, events=sum(prunable.values()), batches=batches)
@@ -94,13 +92,3 @@ def _count_dead_page(connection: Connection, after: int, state: str, scope: Prun
 
     last_id, _ = page[-1]
     return len(events), last_id
-
-
-def _read_oldest_ages(connection: Connection) -> dict[str, float]:
-    parked_age = clock.age(connection, "MIN(error_at)")
-    sent_age = clock.age(connection, "sent_at")
-    rows = [
-        *fetch(connection, f"SELECT state, {parked_age} FROM pillarbox_parked GROUP BY state"),
-        *fetch(connection, f"SELECT 'SENT', {sent_age} FROM pillarbox_receipt ORDER BY id, destination_no LIMIT 1"),
-    ]
-    return {state: float(age) for state, age in rows if age is not None}

@@ -1,1 +1,1 @@
-"""The queries and values that several of the operators' tools share."""
+"""The queries of the operators' tools, and the values that several of them share."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from datetime import datetime
 from itertools import groupby
 from operator import attrgetter
@@ -10,10 +10,12 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import ColumnElement, Connection, and_, func, or_, select
 
+from pillarbox.core.relay.sql.repair.failures import PAGE_SIZE, FailureRow
 from pillarbox.core.relay.store import EVERY_KEY, OrderingKey
 from pillarbox.db import clock
 from pillarbox.db.dialects import with_index
-from pillarbox.db.schema import outbox_event, outbox_hold, outbox_parked
+from pillarbox.db.raw_sql import chunked
+from pillarbox.db.schema import outbox_event, outbox_hold, outbox_parked, outbox_repair
 from pillarbox.db.sql.event_rows import read_partition_count
 from pillarbox.events.partitions import UNORDERED, hash_of, is_ordered, partition_of
 
@@ -142,3 +144,15 @@ def read_held_rows(connection: Connection, keys: Iterable[OrderingKey], limit: i
                 held.append((key, row_id))
 
     return held
+
+
+def count_released(connection: Connection, rows: Sequence[FailureRow]) -> int:
+    """Count the failures whose hold an operator has released."""
+    repair = outbox_repair.c
+    query = select(repair.id, repair.destination_no).where(repair.action == "release")
+    query = with_index(query, outbox_repair, "pillarbox_repair_event")
+
+    released = set[tuple[int, int]]()
+    for page in chunked([row.id for row in rows], PAGE_SIZE):
+        released.update((row.id, row.destination_no) for row in connection.execute(query.where(repair.id.in_(page))))
+    return sum((row.id, row.destination_no) in released for row in rows)

@@ -134,6 +134,11 @@ def find_received(connection: Connection, consumer: str, event_ids: Sequence[str
     return set(connection.scalars(applied.where(_IS_APPLIED).union_all(parked)))
 
 
+def probe_grants(connection: Connection) -> object:
+    """Run a query that every role with access to the inbox may run."""
+    return connection.exec_driver_sql("SELECT 1 FROM pillarbox_inbox_revision WHERE 1 = 0")
+
+
 def is_read_only(connection: Connection) -> bool:
     """Return whether the server is a replica, or is configured to reject writes."""
     sql = {

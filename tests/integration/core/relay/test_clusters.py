@@ -16,7 +16,7 @@ from pillarbox.core.relay import housekeeping
 from pillarbox.core.relay.sql import crash_detector
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.errors import LogMisconfiguredError
-from pillarbox.ops.debezium.mysql import Mariadb
+from pillarbox.ops.debezium.sql.mysql import Mariadb
 from pillarbox.ops.doctor import Options, examine
 from pillarbox.support.config import Config
 from services.own_mysql import OwnMySQL

@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import make_url
 
 from pillarbox import Relay, RelaySettings, relay_for
-from pillarbox.ops.doctor.connection_estimate import estimate_for_relays
+from pillarbox.ops.doctor.sql.connection_estimate import estimate_for_relays
 from pillarbox.support.process.cpu_budget import CpuBudget
 from pillarbox_lab.proxy import FaultProxy
 from services.waiting import wait_until

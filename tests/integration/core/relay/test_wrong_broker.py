@@ -18,7 +18,7 @@ from pillarbox.brokers.database.sql.topics import Topics
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.core.relay import Relay
 from pillarbox.errors import BrokerMismatchError
-from pillarbox.ops.dashboard import audit
+from pillarbox.ops.sql import audit
 from pillarbox.ops.status.monitor import Monitor, acknowledge
 from pillarbox_lab.proxy import FaultProxy
 from services.access import bootstrap_of

@@ -7,7 +7,7 @@ import pytest
 
 from pillarbox import Pillarbox, Relay, relay_for
 from pillarbox.db.connections.transactions import Transactions
-from pillarbox.ops.dashboard import audit
+from pillarbox.ops.sql import audit
 from pillarbox.ops.status.monitor import Monitor
 from services.waiting import wait_until
 from tests.support.brokers.memory_publisher import MemoryPublisher

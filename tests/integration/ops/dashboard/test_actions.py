@@ -169,8 +169,8 @@ def test_the_audit_log_shows_commands_for_a_consumer(
     inline.run("failures", "replay", "--consumer", "stock", "--all", "--yes", "--by", "bo", env=dashboard.shop.env)
     dashboard.shop.execute("UPDATE pillarbox_inbox_repair SET acted_at = '2026-01-01 00:00:00.000'")
     dashboard.open("log").assert_text("Replayed 3 events stock", "bo")
-    monkeypatch.setattr("pillarbox.ops.dashboard.audit._MAX_REPAIR_ROWS", 2)
-    monkeypatch.setattr("pillarbox.ops.dashboard.audit._REPAIRS_PER_PAGE", 2)
+    monkeypatch.setattr("pillarbox.ops.sql.audit._MAX_REPAIR_ROWS", 2)
+    monkeypatch.setattr("pillarbox.ops.sql.audit._REPAIRS_PER_PAGE", 2)
     dashboard.open("log").assert_text("Replayed 2 events (at least)")
 
 

@@ -70,7 +70,7 @@ def test_a_large_replay_does_not_hide_earlier_actions(
         connection.execute(insert(inbox_repair if in_inbox else outbox_repair), rows)
 
     assert "only back to" not in dashboard.open("log").assert_text("Replayed 5,100 events", "Replayed 60 events").text
-    monkeypatch.setattr("pillarbox.ops.dashboard.audit._MAX_REPAIR_ROWS", 2_000)
+    monkeypatch.setattr("pillarbox.ops.sql.audit._MAX_REPAIR_ROWS", 2_000)
     dashboard.open("log").assert_text("Replayed 2,000 events (at least)", "only back to")
 
 

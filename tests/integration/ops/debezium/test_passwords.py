@@ -12,7 +12,7 @@ import pytest
 from sqlalchemy import make_url
 
 from pillarbox import install
-from pillarbox.ops.debezium.postgres import Postgres
+from pillarbox.ops.debezium.sql.postgres import Postgres
 from tests.support.cli.processes import Finished, Inline
 
 pytestmark = pytest.mark.parametrize("database_name", ["postgres"], indirect=True)

@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import Connection
 
 from pillarbox import Event, Outbox, relay_for
-from pillarbox.ops.debezium.mysql import Mysql
+from pillarbox.ops.debezium.sql.mysql import Mysql
 from services.layout import Layout
 from services.mysql import MySQL, mariadb, mysql
 from services.own_mysql import OwnMySQL, own_mysql

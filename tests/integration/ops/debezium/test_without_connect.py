@@ -37,7 +37,8 @@ from pillarbox.frameworks.dramatiq import configure, send
 from pillarbox.ops.debezium import manager
 from pillarbox.ops.debezium.connect import ConnectClient
 from pillarbox.ops.debezium.manager import locate_table
-from pillarbox.ops.debezium.receipts import (
+from pillarbox.ops.debezium.settings import ConnectorOptions
+from pillarbox.ops.debezium.sql.receipts import (
     SkippedEvents,
     find_missing_in_kafka,
     list_unconfirmed,
@@ -45,7 +46,6 @@ from pillarbox.ops.debezium.receipts import (
     sample_overdue_events,
     write_receipts,
 )
-from pillarbox.ops.debezium.settings import ConnectorOptions
 from services.access import bootstrap_of
 from services.waiting import wait_until
 from tests.support.cli.processes import Inline

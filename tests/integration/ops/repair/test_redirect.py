@@ -11,7 +11,7 @@ from pillarbox.core.relay.store import EVERY_KEY
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.errors import UnsupportedWithDebeziumError
 from pillarbox.events.destination import Destination
-from pillarbox.ops.dashboard import audit
+from pillarbox.ops.sql import audit
 from pillarbox.ops.status.monitor import Monitor
 from services.waiting import wait_until
 from tests.support.brokers.memory_publisher import MemoryPublisher

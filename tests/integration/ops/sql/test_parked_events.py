@@ -24,8 +24,8 @@ from pillarbox.ops.dashboard.consumers import read_inbox_facts
 from pillarbox.ops.dashboard.options import DashboardOptions
 from pillarbox.ops.dashboard.overview import build_consumer_rows, build_history
 from pillarbox.ops.dashboard.redaction import redact_for
-from pillarbox.ops.repair.erase import Erasure
 from pillarbox.ops.repair.retire import discard_parked
+from pillarbox.ops.repair.sql.erase import Erasure
 from pillarbox.ops.search.reconcile import Scope, reconcile
 from pillarbox.ops.search.trace import trace
 from pillarbox.ops.sql import consumer_failures

@@ -21,8 +21,8 @@ from pillarbox.db.sql import backlog, incidents, orphans
 from pillarbox.db.sql.backlog import OTHER_DESTINATIONS
 from pillarbox.db.sql.event_rows import delete_events
 from pillarbox.errors import ConfigError, DatabaseUnavailableError
+from pillarbox.ops.sql import locks
 from pillarbox.ops.sql.findings import Finding
-from pillarbox.ops.status import locks
 from pillarbox.ops.status.monitor import MONITOR_TIMEOUTS, Monitor, acknowledge
 from pillarbox.support.config.retry import RetryPolicy
 from services.waiting import wait_until

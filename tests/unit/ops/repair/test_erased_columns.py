@@ -4,7 +4,7 @@ import pytest
 from sqlalchemy import Table
 
 from pillarbox.db.schema import outbox_archive, outbox_event
-from pillarbox.ops.repair.erase import EMPTY_EVENT
+from pillarbox.ops.repair.sql.erase import EMPTY_EVENT
 
 WITHOUT_PERSONAL_DATA = {
     "id",

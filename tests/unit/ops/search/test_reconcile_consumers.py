@@ -6,7 +6,7 @@ import pytest
 
 from pillarbox.core.inbox.sql.heartbeats import Heartbeat, Report
 from pillarbox.ops.search.reconcile.consumers import ConsumerRecords, ConsumerScope
-from pillarbox.ops.search.reconcile.scratch import Route
+from pillarbox.ops.search.reconcile.sql.scratch import Route
 
 PLACED, REFUNDED, VIEWED = (Route("orders", name, "") for name in ("placed", "refunded", "viewed"))
 

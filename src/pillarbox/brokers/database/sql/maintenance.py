@@ -1,4 +1,4 @@
-"""Removes data from the database broker: old messages, retired consumers, and the contents of erased events."""
+"""Maintains the database broker: removes old messages, retires or renames consumers, and erases events."""
 
 from __future__ import annotations
 
@@ -183,6 +183,32 @@ def retire(location: Location, name: str, keep: Collection[str] = ()) -> list[st
         if database.execute(sql, name):
             topics.append(name)
         return topics
+
+
+def copy_offsets(location: Location, old: str, new: str, topics: Collection[str], *, is_renamed: bool) -> None:
+    """Give the consumer ``new`` the offsets of ``old`` in these topics. With ``is_renamed``, move all offsets."""
+
+    def copy(connection: Connection) -> None:
+        select = """
+            SELECT p.topic, o.partition_id, o.next_offset
+            FROM pillarbox_broker_offset o
+            JOIN pillarbox_broker_partition p ON p.id = o.partition_id
+            WHERE o.consumer = ?
+        """
+        insert = f"""
+            INSERT INTO pillarbox_broker_offset (consumer, partition_id, next_offset, owner)
+            VALUES (?, ?, ?, '')
+            {dialect_of(connection).on_conflict_ignore("owner")}
+        """
+        for topic, partition_id, offset in execute(connection, select, old).all():
+            if topic in topics or is_renamed:
+                execute(connection, insert, new, partition_id, offset)
+
+        if is_renamed:
+            execute(connection, "DELETE FROM pillarbox_broker_offset WHERE consumer = ?", old)
+
+    with closing(BrokerDatabase(location, _TIMEOUT)) as database:
+        database.write(copy)
 
 
 def erase(

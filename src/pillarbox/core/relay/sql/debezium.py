@@ -20,6 +20,7 @@ from pillarbox.db.sql import incidents
 from pillarbox.db.sql.event_rows import delete_rows, read_partition_count
 from pillarbox.db.sql.outbox_state import read_state, write_state
 from pillarbox.errors import PublisherMismatchError
+from pillarbox.events.destination import is_kafka_topic
 
 IS_UNCONFIRMED: Final = (
     "NOT EXISTS (SELECT 1 FROM pillarbox_receipt r WHERE r.id = e.id)"
@@ -28,10 +29,18 @@ IS_UNCONFIRMED: Final = (
 )
 """The SQL condition that event ``e`` has neither a receipt nor a parked row."""
 
+SNAPSHOT_QUERY: Final = f"SELECT e.* FROM pillarbox_event e WHERE {IS_UNCONFIRMED} ORDER BY e.id"
+
 VALID_EVENT_ID: Final = re.compile(r"[!-~]{1,36}")
 """Other producers' records may have other IDs, which the database may be unable to compare with an ASCII column."""
 
 _READY: Final = KeyIndex("pillarbox_ready", ("partition_no", "id", "destination_no"))
+_SELECT_DESTINATIONS: Final = """
+    SELECT destination FROM pillarbox_ready JOIN pillarbox_event USING (id)
+    UNION
+    SELECT destination FROM (SELECT id FROM pillarbox_receipt ORDER BY id DESC LIMIT 1000) r
+    JOIN pillarbox_event USING (id)
+"""
 
 
 def read_connector(connection: Connection) -> str | None:
@@ -112,3 +121,23 @@ def lock_connector(connection: Connection) -> None:
             "The outbox was switched back to relays in the meantime.",
             fix="No action is needed. The relays publish the remaining events.",
         )
+
+
+def needs_relay(connection: Connection) -> bool:
+    """Return True if the outbox has retries, dead letters, scheduled events, or queued rows that Debezium cannot send.
+
+    These are events with several destinations, and rows whose destination is not a Kafka topic, such as tasks.
+    """
+    parked = "SELECT NULL FROM pillarbox_parked WHERE state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD') LIMIT 1"
+    ready = (
+        "SELECT DISTINCT CASE WHEN more_destinations IS NULL THEN destination END"
+        " FROM pillarbox_ready JOIN pillarbox_event USING (id)"
+    )
+    # A relay moves a row between the two tables, so read both in one snapshot. NULL stands for a row that needs one.
+    destinations = fetch(connection, f"({ready}) UNION ALL ({parked})")
+    return any(name is None or not is_kafka_topic(name) for (name,) in destinations)
+
+
+def list_topics_in_use(connection: Connection) -> list[str]:
+    """Return the topics of the pending events, and of the newest events that were sent."""
+    return sorted(name for (name,) in fetch(connection, _SELECT_DESTINATIONS) if is_kafka_topic(name))

@@ -31,7 +31,7 @@ from pillarbox.ops.search.reconcile.classify import (
 )
 from pillarbox.ops.search.reconcile.collect import Collector, Scope
 from pillarbox.ops.search.reconcile.discrepancies import Discrepancy, DiscrepancyKind
-from pillarbox.ops.search.reconcile.scratch import Observation, ScratchStore, open_scratch_store
+from pillarbox.ops.search.reconcile.sql.scratch import Observation, ScratchStore, open_scratch_store
 from pillarbox.ops.sql.systems import Gap, OutboxAccess, Systems, record_failure
 
 __all__ = ["Report", "Scope", "reconcile"]

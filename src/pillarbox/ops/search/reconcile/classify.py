@@ -18,7 +18,7 @@ from uuid import UUID
 
 from pillarbox.events.ids import read_creation_time
 from pillarbox.ops.search.reconcile.discrepancies import Discrepancy, DiscrepancyKind
-from pillarbox.ops.search.reconcile.scratch import Observation, Route
+from pillarbox.ops.search.reconcile.sql.scratch import Observation, Route
 
 
 class BenignReason(StrEnum):

@@ -34,8 +34,8 @@ from pillarbox.events.destination import Destination, is_task
 from pillarbox.ops.search.find import TimeOrAge
 from pillarbox.ops.search.reconcile.classify import ConsumerState, Expectations, TopicState
 from pillarbox.ops.search.reconcile.consumers import ConsumerRecords, ConsumerScope, join_names
-from pillarbox.ops.search.reconcile.scratch import Observation, Route, ScratchStore
-from pillarbox.ops.search.reconcile.user_query import stream_event_ids
+from pillarbox.ops.search.reconcile.sql.scratch import Observation, Route, ScratchStore
+from pillarbox.ops.search.reconcile.sql.user_query import stream_event_ids
 from pillarbox.ops.sql import inbox, parked_health
 from pillarbox.ops.sql.systems import (
     BROKER,

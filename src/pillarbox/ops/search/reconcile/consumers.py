@@ -15,7 +15,7 @@ from typing import Final
 from pillarbox.brokers.registry import find_adapter
 from pillarbox.core.inbox.sql.heartbeats import Heartbeat, Report
 from pillarbox.events.destination import is_task
-from pillarbox.ops.search.reconcile.scratch import Route
+from pillarbox.ops.search.reconcile.sql.scratch import Route
 from pillarbox.ops.sql.consumer_health import is_running
 from pillarbox.support.text.commands import shell_quote
 

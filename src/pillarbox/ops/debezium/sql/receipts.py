@@ -25,7 +25,7 @@ from pillarbox.db.raw_sql import chunked, fetch
 from pillarbox.db.sql import incidents
 from pillarbox.db.sql.event_rows import read_highest_id, read_partition_count
 from pillarbox.errors import BrokerMisconfiguredError, SourceMissingError
-from pillarbox.ops.debezium.contents import find_differences, read_contents
+from pillarbox.ops.debezium.sql.contents import find_differences, read_contents
 from pillarbox.support.text.logs import get_logger
 from pillarbox.support.text.wording import counted
 

@@ -1,0 +1,1 @@
+"""The repairs that have statements of their own."""

@@ -1,0 +1,1 @@
+"""The statements of a reconciliation: on its scratch file, and those that the user passes."""
