@@ -10,7 +10,7 @@ from sqlalchemy import NullPool, create_engine
 from pillarbox import Pillarbox
 from pillarbox.cli import main
 from pillarbox.cli.command import Application
-from pillarbox.core.retention.lock import create_prune_lock
+from pillarbox.core.retention.sql.lock import create_prune_lock
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.effects import Effects
 from pillarbox.ops.dashboard.cache import CachedQuery

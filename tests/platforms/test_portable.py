@@ -16,7 +16,7 @@ from sqlalchemy import Engine, NullPool, create_engine, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from pillarbox import ConsumerSettings, Event, Outbox, Pillarbox, Received, install, relay_for
-from pillarbox.core.retention.lock import create_prune_lock
+from pillarbox.core.retention.sql.lock import create_prune_lock
 from services.waiting import wait_until
 from tests.support.cli.terminal import press_ctrl_c, running_in_terminal
 from tests.support.paths import ROOT

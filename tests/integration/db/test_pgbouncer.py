@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, ConsumerSettings, Event, Inbox, Outbox, Received, install, relay_for
 from pillarbox.core.relay.sql.wakeup import create_detector
-from pillarbox.core.retention.lock import create_prune_lock
+from pillarbox.core.retention.sql.lock import create_prune_lock
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.errors import StatementRejectedError
 from services.waiting import wait_until

@@ -33,9 +33,8 @@ from pillarbox import (
 from pillarbox.brokers.database.publisher import DatabasePublisher
 from pillarbox.brokers.publishing import Outcome, Rejected
 from pillarbox.brokers.redis.entries import group_state_key
-from pillarbox.core.consumer.parking.early_retries import schedule_similar
 from pillarbox.core.inbox.sql import heartbeats
-from pillarbox.core.inbox.sql.claims import Claimant
+from pillarbox.core.inbox.sql.claims import Claimant, schedule_similar
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.sql import backlog, orphans
 from pillarbox.effects import Effects

@@ -17,9 +17,10 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session, SessionTransaction
 
-from pillarbox.core.inbox.deduplication import Inbox, check_event_id, inbox_connection_of, refuse_unfinished
-from pillarbox.core.inbox.own_schema import find_inbox_table
+from pillarbox.core.inbox.deduplication import Inbox, check_event_id, inbox_connection_of
 from pillarbox.core.inbox.reserved_records import refuse_reserved_records
+from pillarbox.core.inbox.sql.own_schema import find_inbox_table
+from pillarbox.core.inbox.sql.partial_commits import refuse_unfinished
 from pillarbox.core.inbox.sql.records import finish_records, start_records
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.drivers.private_sqlalchemy import (

@@ -16,8 +16,9 @@ from sqlalchemy import Connection, delete, func, select, text
 
 from pillarbox.db import clock
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.schema import outbox_meta, outbox_stats
-from pillarbox.db.sql.event_rows import destination_of
+from pillarbox.db.schema import outbox_event, outbox_meta, outbox_stats
+from pillarbox.db.sql.event_rows import destination_of, parse_more_destinations
+from pillarbox.events.destination import Destination, is_task
 
 MAX_DESTINATIONS: Final = 50
 OTHER_DESTINATIONS: Final = "(other)"
@@ -32,6 +33,7 @@ ROWS_READ_PER_END: Final = 1_000
 _DESTINATION_SAMPLE_SIZE: Final = 100
 
 _STATS_RETENTION: Final = timedelta(days=14)
+_SAMPLED_EVENTS: Final = 100
 _MAX_STATS_ROWS: Final = 10_000
 
 
@@ -290,3 +292,15 @@ def _upsert_stats(connection: Connection, values: Mapping[str, Mapping[str, int]
         }
 
     connection.execute(dialect.upsert(outbox_stats, rows, merge))
+
+
+def sample_destinations(connection: Connection) -> set[Destination]:
+    """Return the destinations of the events that are pruned next, and those in the statistics."""
+    columns = outbox_event.c["destination", "routing_key", "more_destinations"]
+    oldest = select(*columns).order_by(outbox_event.c.id).limit(_SAMPLED_EVENTS)
+
+    destinations = {Destination(name) for name in read_known_destinations(connection)}
+    for name, routing_key, more in connection.execute(oldest):
+        destinations.update([Destination(name, routing_key), *(parse_more_destinations(more) or ())])
+
+    return {destination for destination in destinations if not is_task(destination.name)}

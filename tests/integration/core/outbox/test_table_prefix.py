@@ -17,8 +17,8 @@ from sqlalchemy.orm import Session
 
 from pillarbox import AsyncOutbox, Event, Outbox, install
 from pillarbox.core.relay.sql.store import SqlStore
-from pillarbox.core.retention.lock import create_prune_lock
 from pillarbox.core.retention.pruner import ARCHIVE_TO_TABLE, Pruner
+from pillarbox.core.retention.sql.lock import create_prune_lock
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.migrations.lock import MigrationTarget, migration_lock
 from pillarbox.db.migrations.metadata import include_object

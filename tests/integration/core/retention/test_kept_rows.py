@@ -11,9 +11,9 @@ from pillarbox import install
 from pillarbox.core.inbox.failures import Failure
 from pillarbox.core.inbox.sql import parking
 from pillarbox.core.relay.store import EVERY_KEY
-from pillarbox.core.retention.inbox_pruner import delete_history
 from pillarbox.core.retention.pruner import Pruner
 from pillarbox.core.retention.sql.archive import ArchivedEvent
+from pillarbox.core.retention.sql.inbox_selection import delete_history
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.schema import inbox_event, inbox_repair
 from pillarbox.errors import ArchiveFailedError

@@ -8,10 +8,10 @@ import pytest
 from sqlalchemy import Engine
 from sqlalchemy import event as sqlalchemy_event
 
-from pillarbox.core.retention.lock import create_prune_lock
 from pillarbox.core.retention.pruner import ARCHIVE_TO_TABLE, Pruner
 from pillarbox.core.retention.sql import selection
 from pillarbox.core.retention.sql.archive import ArchivedEvent, ArchiveFunction
+from pillarbox.core.retention.sql.lock import create_prune_lock
 from pillarbox.core.retention.sql.selection import read_scope
 from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.db.connections.transactions import Transactions

@@ -8,7 +8,7 @@ from typing import Any
 from sqlalchemy import Engine, event, insert, update
 
 from pillarbox import Event, Outbox
-from pillarbox.core.retention.inbox_pruner import delete_history
+from pillarbox.core.retention.sql.inbox_selection import delete_history
 from pillarbox.db.schema import inbox_event, inbox_parked, inbox_repair
 from services.waiting import wait_until
 from tests.support.cli.processes import Inline

@@ -18,7 +18,6 @@ import threading
 from collections.abc import Sequence
 from typing import Final
 
-import msgspec
 from sqlalchemy import Connection
 
 from pillarbox.brokers.consuming import IncomingMessage
@@ -26,8 +25,6 @@ from pillarbox.core.consumer.coordination.context import ConsumerContext
 from pillarbox.core.consumer.scheduling.jobs import Job, JobOutcome, Park, Postpone
 from pillarbox.core.inbox.failures import Failure
 from pillarbox.core.inbox.sql import heartbeats
-from pillarbox.db.dialects import dialect_of
-from pillarbox.db.raw_sql import execute
 from pillarbox.support.text.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -78,16 +75,9 @@ def is_crash_loop(connection: Connection, consumer: str) -> bool:
 
     A process that died soon after its start looks like one that has just started, as this process has. Both count.
     """
-    age = dialect_of(connection).seconds_since("seen_at")
     interval = heartbeats.INTERVAL_SECONDS
-    sql = (
-        f"SELECT {age}, report FROM pillarbox_inbox_consumer WHERE consumer = ?"
-        f" ORDER BY seen_at DESC LIMIT {_MAX_HEARTBEATS}"
-    )
-
     crashes = 0
-    for seconds, text in execute(connection, sql, consumer):
-        report = msgspec.json.decode(text, type=heartbeats.Report)
+    for seconds, report in heartbeats.read_newest(connection, consumer, _MAX_HEARTBEATS):
         if not report.stopped and seconds < MAX_RESTART_GAP_SECONDS:
             is_silent = seconds > 2 * interval
             if is_silent or report.uptime < interval:

@@ -27,9 +27,9 @@ from pillarbox.core.consumer.coordination.monitoring import LoopState, event_age
 from pillarbox.core.consumer.coordination.moved_handlers import digest_handlers
 from pillarbox.core.consumer.reporting.error_reporting import is_from_server
 from pillarbox.core.consumer.settings import FailurePolicy
-from pillarbox.core.inbox.own_schema import find_inbox_table
 from pillarbox.core.inbox.sql import heartbeats, pauses
 from pillarbox.core.inbox.sql.claims import find_holds_and_pauses
+from pillarbox.core.inbox.sql.own_schema import find_inbox_table
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.connections.sharing import Registry, SharedPool, database_key, shared_pool
 from pillarbox.db.schema import sanitize_error

@@ -11,7 +11,7 @@ from sqlalchemy.exc import DBAPIError, OperationalError
 from pillarbox.brokers.greenlets import detect_monkey_patching
 from pillarbox.core.consumer.transactions.connection_pool import Borrower, OpenConnection
 from pillarbox.core.consumer.transactions.isolation import Isolation, level_error
-from pillarbox.core.inbox.own_schema import pin_inbox_schema
+from pillarbox.core.inbox.sql.own_schema import pin_inbox_schema
 from pillarbox.core.inbox.sql.records import QUALIFY_KEY
 from pillarbox.db.application.transaction_state import driver_of
 from pillarbox.db.connections.execution_options import BEGIN_OPTION

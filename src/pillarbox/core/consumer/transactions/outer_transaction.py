@@ -8,7 +8,7 @@ from sqlalchemy import Connection, Transaction
 
 from pillarbox.core.consumer.transactions.connection_pool import OpenConnection
 from pillarbox.core.consumer.transactions.inbox_connection import AsyncInboxConnection, InboxConnection, T
-from pillarbox.core.inbox.own_schema import pin_inbox_schema
+from pillarbox.core.inbox.sql.own_schema import pin_inbox_schema
 from pillarbox.db.application.outer_transactions import is_same_database
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.inspection import check_schema

@@ -27,6 +27,7 @@ PAGE_BYTES: Final = 1_000_000
 
 _MAX_MISSING_HANDLERS: Final = 1_000
 _MAX_CORRECTIONS: Final = 5_000
+_MAX_TRIES_PER_TRANSACTION: Final = 200
 _CLOCK_TOLERANCE_SECONDS: Final = 5
 _DUE_INDEX: Final = "pillarbox_inbox_hold_due"
 
@@ -450,6 +451,55 @@ class Claimant:
                 schedule_holds(connection, self.consumer, [release.key_hash], schedule, crashes="crashes")
 
         return set(failures), due_in
+
+
+def schedule_similar(
+    connection: Connection, claimant: Claimant, fingerprint: int, max_attempts: int, count: int
+) -> None:
+    """Schedule early tries for up to ``count`` events, beginning with those that may run first."""
+    dialect = dialect_of(connection)
+    consumer = claimant.consumer
+
+    sql = (
+        f"SELECT key_hash, event_id FROM pillarbox_inbox_parked{dialect.force_index('pillarbox_inbox_parked_similar')}"
+        f" WHERE fingerprint = {fingerprint:d} AND consumer = ? AND min_delay >= 0 AND attempts <= {max_attempts:d}"
+        f" ORDER BY min_delay, failed_at LIMIT {min(count, _MAX_TRIES_PER_TRANSACTION):d}"
+    )
+    events = [(row.key_hash, row.event_id) for row in execute(connection, sql, consumer)]
+    _make_due(connection, claimant, fingerprint, events)
+
+
+def _make_due(connection: Connection, claimant: Claimant, fingerprint: int, events: Sequence[tuple[int, str]]) -> None:
+    """Make each event, given by its hash and ID, due when its minimum delay ends."""
+    dialect = dialect_of(connection)
+    consumer = claimant.consumer
+    hashes = {key_hash for key_hash, _ in events}
+    holds = lock_holds(connection, consumer, hashes, skip_locked=claimant.skip_locked)
+    columns = f"p.event_id, p.fingerprint, p.min_delay - {dialect.seconds_since('p.failed_at')}"
+    heads = parking.read_first_events(connection, consumer, holds, columns)
+
+    for key_hash, event_id in events:
+        if key_hash not in heads:
+            continue
+
+        hold = holds[key_hash]
+        first_id, first_fingerprint, remaining = heads[key_hash]
+        if first_id == event_id and (first_fingerprint != fingerprint or remaining is None):
+            continue  # Another process changed the event before this transaction got the lock.
+
+        delay = max(0.0, float(remaining or 0))
+        regular_retry_at = "NULL"
+        is_waiting = first_id == event_id and not hold.claim and not hold.crashes
+        if is_waiting and hold.due_in is not None and hold.due_in > delay:
+            schedule_holds(connection, consumer, [key_hash], HoldSchedule(delay))
+            regular_retry_at = dialect.now_plus(f"{hold.due_in:.3f}")
+
+        # Any other event cannot run earlier. It also loses its `min_delay`, so that the next search skips it.
+        sql = (
+            f"UPDATE pillarbox_inbox_parked SET min_delay = NULL, regular_retry_at = {regular_retry_at}"
+            " WHERE event_id = ? AND consumer = ?"
+        )
+        execute(connection, sql, event_id, consumer)
 
 
 def read_clock(connection: Connection) -> object:

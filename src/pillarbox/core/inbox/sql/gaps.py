@@ -99,6 +99,11 @@ def _read_descriptions(connection: Connection, consumer: str, source: str) -> li
     return list(dict.fromkeys(descriptions))[:_MAX_DESCRIPTIONS]
 
 
+def read_sources(connection: Connection, consumer: str) -> set[str]:
+    """Return the sources for which the consumer has a position or a start."""
+    return set(connection.scalars(select(inbox_subscription.c.source).where(inbox_subscription.c.consumer == consumer)))
+
+
 def read_positions(connection: Connection, consumer: str, source: str) -> dict[str, int]:
     sql = "SELECT log_name, next_offset FROM pillarbox_inbox_subscription WHERE consumer = ? AND source = ?"
     return {log: int(position) for log, position in execute(connection, sql, consumer, source)}

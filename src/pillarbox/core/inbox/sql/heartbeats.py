@@ -189,6 +189,13 @@ def read(connection: Connection, database: str = "", *, consumer: str | None = N
         ) from error
 
 
+def read_newest(connection: Connection, consumer: str, limit: int) -> list[tuple[float, Report]]:
+    """Return a consumer's newest reports, each with its age in seconds. Unlike `read`, this requires the table."""
+    age = clock.age(connection, "seen_at")
+    sql = f"SELECT {age}, report FROM pillarbox_inbox_consumer WHERE consumer = ? ORDER BY seen_at DESC LIMIT {limit}"
+    return [(seconds, msgspec.json.decode(text, type=Report)) for seconds, text in execute(connection, sql, consumer)]
+
+
 def read_running_processes(connection: Connection) -> list[list[Report]]:
     """Return the reports of each running process's consumers."""
     reports_by_process: dict[str, list[Report]] = {}

@@ -187,6 +187,11 @@ def schedule_holds(
     execute(connection, sql, schedule.claim, schedule.missing_handler, consumer)
 
 
+def check_writable(connection: Connection) -> None:
+    """Run a write that changes nothing, but fails on a read-only server."""
+    execute(connection, "UPDATE pillarbox_inbox_hold SET crashes = 0 WHERE 1 = 0")
+
+
 def match_shared(connection: Connection) -> str:
     """Return a condition for the shared holds whose events are running or wait only for a worker."""
     return f"is_shared AND NOT is_retry AND (claim <> '' OR due_at <= {dialect_of(connection).now})"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final, Literal, NamedTuple
 
 from sqlalchemy import Connection
@@ -11,6 +11,7 @@ from pillarbox.core.inbox.sql.holds import HoldSchedule, InboxHold, insert_holds
 from pillarbox.core.inbox.sql.parking import (
     STATEMENT_BYTES,
     STATES,
+    NewEvent,
     advance_holds,
     delete_events,
     hash_event_id,
@@ -90,6 +91,17 @@ def find_claimed(connection: Connection, consumer: str, hashes: Collection[int])
     """Lock these holds, and return those that a process has claimed. Their events' handlers may be running."""
     holds = lock_holds(connection, consumer, hashes)
     return {key_hash for key_hash, hold in holds.items() if hold.claim and (hold.due_in or 0) > 0}
+
+
+def record_renames(connection: Connection, consumer: str, events: Mapping[str, NewEvent]) -> None:
+    """Record the events that replace these old IDs. A replay with --canary follows an event to its new ID."""
+    sql = (
+        "INSERT INTO pillarbox_inbox_repair"
+        " (consumer, event_id, new_event_id, action, acted_at, acted_by, reason, attempts, error)"
+        f" VALUES (?, ?, ?, 'rename', {dialect_of(connection).now}, 'pillarbox', '', 0, '')"
+    )
+    for old_id, event in events.items():
+        execute(connection, sql, consumer, old_id, event.event_id)
 
 
 def _record_repairs(connection: Connection, consumer: str, rows: Sequence[Any], action: Action, by: Operator) -> None:

@@ -374,6 +374,16 @@ def record_failure(
     return True
 
 
+def record_succeeded_handlers(connection: Connection, consumer: str, event_id: str, handler_ids: Iterable[str]) -> None:
+    sql = "UPDATE pillarbox_inbox_parked SET succeeded_handlers = ? WHERE event_id = ? AND consumer = ?"
+    execute(connection, sql, encode_json(sorted(handler_ids)), event_id, consumer)
+
+
+def is_dead_letter(connection: Connection, consumer: str, event_id: str) -> bool:
+    sql = "SELECT 1 FROM pillarbox_inbox_parked WHERE event_id = ? AND consumer = ? AND state = 'DEAD' LIMIT 1"
+    return execute(connection, sql, event_id, consumer).first() is not None
+
+
 def _format_errors(failure: Failure, ascii_only: bool) -> tuple[str | None, str, str]:
     return failure.cause, _escape(failure.error, ascii_only), _escape(failure.traceback, ascii_only)
 

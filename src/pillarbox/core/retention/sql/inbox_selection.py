@@ -6,14 +6,15 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from sqlalchemy import Connection, String, column, func, inspect, select, table, text
+from sqlalchemy import Connection, String, column, delete, func, inspect, select, table, text
 
 from pillarbox.db import clock
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import with_index
 from pillarbox.db.naming import strip_prefix
 from pillarbox.db.raw_sql import execute
-from pillarbox.db.schema import inbox_effect, inbox_event, inbox_parked
+from pillarbox.db.schema import inbox_audit, inbox_effect, inbox_erasure, inbox_event, inbox_parked, inbox_repair
+from pillarbox.db.sql.audit_log import delete_old_entries
 from pillarbox.errors import AccessDeniedError
 from pillarbox.support.text.logs import get_logger
 
@@ -139,3 +140,33 @@ def next_consumer(connection: Connection, after: str) -> str | None:
         connection, "SELECT MIN(consumer) FROM pillarbox_inbox_event WHERE consumer > ?", after
     ).scalar()
     return name
+
+
+def delete_history(connection: Connection, keep: float, limit: int) -> int:
+    """Delete one batch of the inbox's repairs or erasures, and return its size. Also shorten the audit log."""
+    replay = inbox_repair.c
+    erasure = inbox_erasure.c
+    cutoff = text(clock.ago(connection, keep))
+
+    # With EXISTS instead of these counts, PostgreSQL may read each table completely to build a hash table.
+    record = inbox_event.c
+    parked = select(func.count()).where(inbox_parked.c.event_id == replay.event_id)
+    records = select(func.count()).where(record.consumer == replay.consumer, record.event_id == replay.event_id)
+    is_parked = parked.scalar_subquery() > 0
+    has_record = records.scalar_subquery() > 0
+    # Without its repair, the inbox record of a discarded event would look like that of a handled event.
+    is_needed = is_parked | ((replay.action == "discard") & has_record)
+
+    expiries = [
+        (replay.seq, (replay.acted_at < cutoff) & ~is_needed),
+        (erasure.event_id, erasure.erased_at < cutoff),
+    ]
+    for key, is_expired in expiries:
+        expired = with_index(select(key).where(is_expired), key.table, f"{key.table.name}_time")
+        keys = connection.scalars(expired.limit(limit)).all()
+        if keys:
+            connection.execute(delete(key.table).where(key.in_(keys)))
+            return len(keys)
+
+    delete_old_entries(connection, inbox_audit)
+    return 0

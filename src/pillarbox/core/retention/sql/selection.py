@@ -9,6 +9,7 @@ To avoid deadlocks, these queries and all other code lock rows in the order: hol
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 from functools import cache
@@ -171,6 +172,16 @@ class PrunableDead(NamedTuple):
     parked: list[ParkedKey]
     receipts: dict[int, int]
     holds: dict[HoldKey, int]
+
+
+def read_oldest_age(connection: Connection) -> float:
+    """Return the age of the oldest event that a run could delete, or -1 if there is none. This takes one query."""
+    rows = fetch(connection, f"SELECT {clock.age(connection, 'recorded_at')} FROM pillarbox_event ORDER BY id LIMIT 2")
+    if len(rows) < 2:
+        return -1.0  # The newest event is never deleted.
+
+    (oldest_age,) = rows[0]
+    return float(oldest_age) if oldest_age >= 0 else math.inf  # A negative age comes from a wrong clock.
 
 
 def read_scope(connection: Connection, retention: RetentionConfig, waits: Waits | None = None) -> PruneScope:
