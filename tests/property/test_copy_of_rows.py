@@ -12,7 +12,7 @@ from sqlalchemy.exc import IntegrityError, OperationalError
 from sqlalchemy.orm import Session
 from sqlalchemy.orm.exc import ObjectDeletedError, StaleDataError
 
-from pillarbox.db.markers import LIVE_LANES, Lane
+from pillarbox.db.markers import LIVE_PRIORITIES, Priority
 from services.waiting import wait_until
 from tests.support.cli.processes import Cli
 from tests.support.databases.migrations import on_databases
@@ -77,13 +77,13 @@ def test_the_copy_is_exact_after_random_writes_and_crashes(
                     for _ in range(rng.randint(10, 20)):  # A second builder competes, as a paused relay would.
                         count = len(catalog.events())
                         wait_until(lambda count=count: len(catalog.events()) > count)
-                        catalog.builder.build(rng.choice(LIVE_LANES))
+                        catalog.builder.build(rng.choice(LIVE_PRIORITIES))
         finally:
             stopping.set()
         for writer in writers:
             writer.result()
 
-    catalog.builder.build_all([*LIVE_LANES, Lane.BACKFILL, Lane.FAILED])
+    catalog.builder.build_all([*LIVE_PRIORITIES, Priority.BACKFILL, Priority.FAILED])
     if catalog.engine.name == "mysql":  # Only there does a cascade need a check.
         catalog.builder.build_all()
     assert catalog.copy() == catalog.rows()

@@ -8,8 +8,8 @@ from typing import Final
 from pillarbox.db.dialects import MYSQL, POSTGRES, Dialect
 
 
-class Lane(IntEnum):
-    """Each publication has these queues of markers."""
+class Priority(IntEnum):
+    """Markers with a lower number are built first, and those of one priority in the order of their IDs."""
 
     DELETED = -1  # Live changes that have taken a key out of the published table. Another row may have it by now.
     LIVE = 0
@@ -19,7 +19,7 @@ class Lane(IntEnum):
     FAILED = 4
 
 
-LIVE_LANES: Final = (Lane.DELETED, Lane.LIVE)
+LIVE_PRIORITIES: Final = (Priority.DELETED, Priority.LIVE)
 
 ROW: Final = ""
 """The source of a marker with a primary key. Most other sources identify a path to a related table."""
@@ -29,21 +29,22 @@ FORCED_ROW: Final = "forced"
 
 
 def insert_marker_sql(
-    dialect: Dialect, publication: str, lane: Lane, source: str, key: str, error: str = "NULL"
+    dialect: Dialect, publication: str, priority: Priority, source: str, key: str, error: str = "NULL"
 ) -> str:
     """Return an ``INSERT ... SELECT``, to which the caller can append clauses. The last three arguments are SQL."""
-    columns = "publication, lane, source, row_key, marked_at, error"
-    values = f"'{publication}', {lane:d}, {source}, {key}, {dialect.now}, {error}"
+    columns = "publication, priority, source, row_key, marked_at, error"
+    values = f"'{publication}', {priority:d}, {source}, {key}, {dialect.now}, {error}"
     if dialect is POSTGRES:
         return f"INSERT INTO pillarbox_marker ({columns}) SELECT {values}"
 
     if dialect is MYSQL:  # With AUTO_INCREMENT, INSERT ... SELECT would hold a table lock that every writer needs.
         marker_id = "UUID_SHORT() & 0x7FFFFFFFFFFFFFFF"
     else:
-        last_id = f"SELECT MAX(marker_id) FROM pillarbox_marker WHERE publication = '{publication}' AND lane = {lane:d}"
+        same = f"publication = '{publication}' AND priority = {priority:d}"
+        last_id = f"SELECT MAX(marker_id) FROM pillarbox_marker WHERE {same}"
         marker_id = f"COALESCE(({last_id}), 0) + ROW_NUMBER() OVER ()"
     return f"INSERT INTO pillarbox_marker ({columns}, marker_id) SELECT {values}, {marker_id}"
 
 
 def request_check_sql(dialect: Dialect, publication: str) -> str:
-    return insert_marker_sql(dialect, publication, Lane.REQUEST, "''", "''")
+    return insert_marker_sql(dialect, publication, Priority.REQUEST, "''", "''")

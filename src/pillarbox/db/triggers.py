@@ -17,7 +17,7 @@ from sqlalchemy.exc import DBAPIError
 
 from pillarbox.db import notify
 from pillarbox.db.dialects import MYSQL, POSTGRES, SQLITE, dialect_of, quote_name
-from pillarbox.db.markers import ROW, Lane, insert_marker_sql, request_check_sql
+from pillarbox.db.markers import ROW, Priority, insert_marker_sql, request_check_sql
 from pillarbox.db.naming import Naming, add_prefix
 from pillarbox.db.raw_sql import execute
 
@@ -186,8 +186,8 @@ def _mark_sql(connection: Connection, publication: str, watch: Watch, key: str, 
     if watch.source is None:
         return request_check_sql(dialect_of(connection), publication)
 
-    lane = Lane.DELETED if is_old and watch.source == ROW else Lane.LIVE
-    return insert_marker_sql(dialect_of(connection), publication, lane, f"'{watch.source}'", key)
+    priority = Priority.DELETED if is_old and watch.source == ROW else Priority.LIVE
+    return insert_marker_sql(dialect_of(connection), publication, priority, f"'{watch.source}'", key)
 
 
 def _read_schema(connection: Connection, naming: Naming) -> str:

@@ -12,7 +12,7 @@ from pillarbox.core.rows.mapped import declared_models
 from pillarbox.db.application.borrowing import is_borrowing
 from pillarbox.db.application.transaction_state import is_autocommit
 from pillarbox.db.inspection import has_table
-from pillarbox.db.markers import Lane
+from pillarbox.db.markers import Priority
 from pillarbox.db.raw_sql import execute
 from pillarbox.errors import UnpublishableWriteError
 from pillarbox.support.process.background_work import is_background_work
@@ -24,7 +24,7 @@ _log = get_logger("pillarbox.testing")
 def build_events(builders: Iterable[Builder]) -> None:
     """Build every marker. Raise PB-038 for a row that fails, because no operator would see its error."""
     for builder in builders:
-        builder.build_all([lane for lane in Lane if lane is not Lane.FAILED])
+        builder.build_all([priority for priority in Priority if priority is not Priority.FAILED])
         if builder.last_failure is not None:
             key, error = builder.last_failure
             raise UnpublishableWriteError(f"The event of {builder.name} {key} cannot be built: {error}") from error

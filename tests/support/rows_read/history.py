@@ -203,7 +203,9 @@ class History:
         row = {"publication": "'product'", "row_key": self._concat("", "n")}
         self._insert("publication", 1, publication="'product'")
         self._insert("ledger", **row, digest="''", event_id=self._uuid("n"))
-        self._insert("marker", 2 * SIZE, **row, lane="n % 2 * 4", marker_id="n", source="''", marked_at=self._ago("60"))
+        self._insert(
+            "marker", 2 * SIZE, **row, priority="n % 2 * 4", marker_id="n", source="''", marked_at=self._ago("60")
+        )
 
     def _fill_logs(self) -> None:
         counts = {"waiting": 0, "oldest_ms": 0, "sent": 5, "dead": 0}

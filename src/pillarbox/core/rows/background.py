@@ -18,7 +18,7 @@ from pillarbox.core.rows.installation import require_triggers
 from pillarbox.db import clock, triggers
 from pillarbox.db.connections import listener
 from pillarbox.db.connections.credentials import Database
-from pillarbox.db.markers import LIVE_LANES, Lane
+from pillarbox.db.markers import LIVE_PRIORITIES, Priority
 from pillarbox.db.outages import OutageTracker
 from pillarbox.db.raw_sql import execute
 from pillarbox.errors import TriggersMissingError
@@ -88,14 +88,14 @@ class BackgroundBuilder:
             self._woken.set()
             thread.join(_STOP_SECONDS)
 
-    def build_all(self, lanes: Sequence[Lane], is_stopping: Callable[[], bool]) -> bool:
+    def build_all(self, priorities: Sequence[Priority], is_stopping: Callable[[], bool]) -> bool:
         """Build in the calling thread, for ``--until-empty``. Return True if there was anything to do."""
         has_built = False
         try:
             for schedule in self._schedules:
                 with self._reporting_errors(schedule):
                     self._claim(schedule, is_leader=True)
-                    has_built |= schedule.builder.build_all(lanes, is_stopping)
+                    has_built |= schedule.builder.build_all(priorities, is_stopping)
                     schedule.outage.record_success()
         finally:
             self._leave()
@@ -151,13 +151,13 @@ class BackgroundBuilder:
     def _find_busy(self) -> list[_Schedule]:
         """Return the publications that have markers. An idle relay runs only this statement."""
         ours = self._list_ours()
-        first = "(SELECT lane FROM pillarbox_marker WHERE publication = '{}' ORDER BY lane LIMIT 1)"
-        first_lanes = [first.format(schedule.builder.name) for schedule in ours]
+        first = "(SELECT priority FROM pillarbox_marker WHERE publication = '{}' ORDER BY priority LIMIT 1)"
+        first_priorities = [first.format(schedule.builder.name) for schedule in ours]
         with self._reporting_errors(*ours), self._rows.connect() as connection:
             can_notify = triggers.CAN_NOTIFY_SQL if connection.dialect.name == "postgresql" else "0"
-            sql = f"SELECT {can_notify}, {', '.join(first_lanes)}"
-            self._can_notify, *lanes = execute(connection, self._rows.naming(sql)).one()
-            return [schedule for schedule, lane in zip(ours, lanes, strict=True) if lane is not None]
+            sql = f"SELECT {can_notify}, {', '.join(first_priorities)}"
+            self._can_notify, *priorities = execute(connection, self._rows.naming(sql)).one()
+            return [schedule for schedule, priority in zip(ours, priorities, strict=True) if priority is not None]
         return []
 
     def _claim_due(self, is_leader: bool) -> None:
@@ -173,15 +173,15 @@ class BackgroundBuilder:
         """Build a live batch and a background batch. Return when more work is due, or 0 after a live batch."""
         builder = schedule.builder
         with self._reporting_errors(schedule):
-            lanes = builder.find_lanes()
-            live = lanes.intersection(LIVE_LANES)
+            priorities = builder.find_priorities()
+            live = priorities.intersection(LIVE_PRIORITIES)
             if live:
                 builder.build(min(live))
 
-            if Lane.FAILED in lanes and time.monotonic() >= schedule.retry_at:
-                schedule.retry_at = self._build_and_pause(builder, Lane.FAILED)
+            if Priority.FAILED in priorities and time.monotonic() >= schedule.retry_at:
+                schedule.retry_at = self._build_and_pause(builder, Priority.FAILED)
 
-            background = min(lanes - live - {Lane.FAILED}, default=None)
+            background = min(priorities - live - {Priority.FAILED}, default=None)
             if background is not None and time.monotonic() >= schedule.background_at:
                 schedule.background_at = self._build_and_pause(builder, background)
 
@@ -192,10 +192,10 @@ class BackgroundBuilder:
 
         return math.inf
 
-    def _build_and_pause(self, builder: Builder, lane: Lane) -> float:
+    def _build_and_pause(self, builder: Builder, priority: Priority) -> float:
         """Build a batch, and return when the next one may start."""
         started_at = time.monotonic()
-        has_failed_again = not builder.build(lane) and lane is Lane.FAILED
+        has_failed_again = not builder.build(priority) and priority is Priority.FAILED
         now = time.monotonic()
         return now + (_RETRY_SECONDS if has_failed_again else PAUSE_FACTOR * (now - started_at))
 
@@ -228,7 +228,7 @@ class BackgroundBuilder:
 
         interval = builder.publication.declaration.check_every
         is_due = interval is not None and (checked_age is None or abs(checked_age) >= interval)
-        if schedule.is_ours and is_due and not builder.find_lanes() & {Lane.CHECK, Lane.REQUEST}:
+        if schedule.is_ours and is_due and not builder.find_priorities() & {Priority.CHECK, Priority.REQUEST}:
             with builder.lock() as connection:
                 builder.request_check(connection)
 

@@ -20,7 +20,7 @@ from pillarbox.core.rows.ledger import Differences, Ledger
 from pillarbox.core.rows.publication import Path, Publication, RowDatabase
 from pillarbox.db import clock
 from pillarbox.db.dialects import MYSQL, POSTGRES, dialect_of, quote_name
-from pillarbox.db.markers import FORCED_ROW, LIVE_LANES, ROW, Lane, insert_marker_sql, request_check_sql
+from pillarbox.db.markers import FORCED_ROW, LIVE_PRIORITIES, ROW, Priority, insert_marker_sql, request_check_sql
 from pillarbox.db.raw_sql import execute, fetch, placeholders
 from pillarbox.db.schema import sanitize_error
 from pillarbox.db.triggers import Watch, digest
@@ -64,7 +64,7 @@ class Builder:
         self.name = publication.name
         self.counts = Counter[str]()
         self.last_failure: tuple[str, Exception] | None = None
-        self._batch_sizes: dict[Lane, int] = {}
+        self._batch_sizes: dict[Priority, int] = {}
 
         prefixes = {path[:end] for path in publication.paths for end in range(1, len(path) + 1)}
         self._paths = {digest([(*join.left[:2], *join.right[:2]) for join in path]): path for path in prefixes}
@@ -79,33 +79,36 @@ class Builder:
             watches.append(Watch(path[-1].right, source, parent=path[0].left.table if len(path) == 1 else None))
         return watches
 
-    def find_lanes(self) -> set[Lane]:
-        """Return the lanes that have markers."""
-        first = (
-            "(SELECT lane FROM pillarbox_marker WHERE publication = '{}' AND lane = {:d} ORDER BY marker_id LIMIT 1)"
-        )
-        sql = "SELECT " + ", ".join(first.format(self.name, lane) for lane in Lane)
+    def find_priorities(self) -> set[Priority]:
+        """Return the priorities that have markers."""
+        first = "(SELECT priority FROM pillarbox_marker WHERE publication = '{}' AND priority = {:d}"
+        first += " ORDER BY marker_id LIMIT 1)"
+        sql = "SELECT " + ", ".join(first.format(self.name, priority) for priority in Priority)
         with self.database.connect() as connection:
-            return {Lane(lane) for lane in self.execute(connection, sql).one() if lane is not None}
+            return {Priority(priority) for priority in self.execute(connection, sql).one() if priority is not None}
 
-    def build(self, lane: Lane) -> bool:
-        """Handle one batch of a lane. Return False if it was empty, or if all of its rows have failed."""
-        if lane is Lane.REQUEST:
+    def build(self, priority: Priority) -> bool:
+        """Handle one batch of a priority. Return False if it was empty, or if all of its rows have failed."""
+        if priority is Priority.REQUEST:
             with self.lock() as connection:
                 return self._start_check(connection)
 
-        return self._run_batch(lane, self._continue_check if lane is Lane.CHECK else partial(self._build_markers, lane))
+        return self._run_batch(
+            priority, self._continue_check if priority is Priority.CHECK else partial(self._build_markers, priority)
+        )
 
-    def build_all(self, lanes: Sequence[Lane] = tuple(Lane), is_stopping: Callable[[], bool] = bool) -> bool:
-        """Empty these lanes, apart from rows that fail again. Return True if there was anything to do."""
-        remaining = list(lanes)
+    def build_all(
+        self, priorities: Sequence[Priority] = tuple(Priority), is_stopping: Callable[[], bool] = bool
+    ) -> bool:
+        """Build these markers, apart from rows that fail again. Return True if there was anything to do."""
+        remaining = list(priorities)
         has_built = False
-        while not is_stopping() and (waiting := self.find_lanes().intersection(remaining)):
-            lane = min(waiting)
-            if self.build(lane):
+        while not is_stopping() and (waiting := self.find_priorities().intersection(remaining)):
+            priority = min(waiting)
+            if self.build(priority):
                 has_built = True
-            elif lane is Lane.FAILED:
-                remaining.remove(lane)
+            elif priority is Priority.FAILED:
+                remaining.remove(priority)
         return has_built
 
     def check(self, *, force: bool = False, dry_run: bool = False) -> Iterator[None]:
@@ -113,16 +116,16 @@ class Builder:
         position: CheckPosition | None = CheckPosition()
         while position is not None:
             work = partial(self._check_page, position=position, force=force, dry_run=dry_run)
-            position = self._run_batch(Lane.CHECK, work, is_read_only=dry_run)
+            position = self._run_batch(Priority.CHECK, work, is_read_only=dry_run)
             yield
 
     def mark(
-        self, connection: Connection, lane: Lane, source: str, keys: Sequence[str], error: str | None = None
+        self, connection: Connection, priority: Priority, source: str, keys: Sequence[str], error: str | None = None
     ) -> None:
         """Insert a marker for each key. This needs no lock."""
         for start in range(0, len(keys), _BACKGROUND_BATCH_SIZE):  # SQLite limits the length of a UNION.
             batch = keys[start : start + _BACKGROUND_BATCH_SIZE]
-            insert = insert_marker_sql(dialect_of(connection), self.name, lane, "?", "row_key", "?")
+            insert = insert_marker_sql(dialect_of(connection), self.name, priority, "?", "row_key", "?")
             rows = " UNION ALL ".join(["SELECT ? AS row_key"] * len(batch))
             self.execute(connection, f"{insert} FROM ({rows}) AS marked", source, error, *batch)
 
@@ -145,13 +148,13 @@ class Builder:
     def execute(self, connection: Connection, sql: str, *parameters: object) -> Any:
         return execute(connection, self.database.naming(sql), *parameters)
 
-    def _run_batch(self, lane: Lane, work: Work[T], *, is_read_only: bool = False) -> T:
+    def _run_batch(self, priority: Priority, work: Work[T], *, is_read_only: bool = False) -> T:
         """Run ``work``. After an error, halve the batch until it has only the row that causes the error.
 
         This also finds a batch size that keeps to the limits of a transaction.
         """
-        max_size = _LIVE_BATCH_SIZE if lane in LIVE_LANES else _BACKGROUND_BATCH_SIZE
-        size = self._batch_sizes.get(lane, max_size)
+        max_size = _LIVE_BATCH_SIZE if priority in LIVE_PRIORITIES else _BACKGROUND_BATCH_SIZE
+        size = self._batch_sizes.get(priority, max_size)
         begin = self.database.begin if is_read_only else self.lock
         row_error = None
         while True:
@@ -170,7 +173,7 @@ class Builder:
                     row_error = error
                 size = max(1, size // 2)
             else:
-                self._batch_sizes[lane] = min(max_size, 2 * size)
+                self._batch_sizes[priority] = min(max_size, 2 * size)
                 return result
 
     def _refuse_hidden_rows(self, connection: Connection) -> None:
@@ -193,15 +196,15 @@ class Builder:
 
     # Markers
 
-    def _build_markers(self, lane: Lane, connection: Connection, size: int, error: Exception | None) -> bool:
-        markers = self._take_markers(connection, lane, size)
+    def _build_markers(self, priority: Priority, connection: Connection, size: int, error: Exception | None) -> bool:
+        markers = self._take_markers(connection, priority, size)
         values_by_source = defaultdict[str, dict[str, None]](dict)
         for marker in markers:
             values_by_source[marker.source][marker.key] = None
 
         if error is not None:
             for marker in markers:
-                self._record_failure(connection, lane, marker.source, {marker.key: error})
+                self._record_failure(connection, priority, marker.source, {marker.key: error})
             return False
 
         parse = self.publication.parse_key
@@ -216,32 +219,30 @@ class Builder:
 
         forced = set(map(parse, values_by_source[FORCED_ROW]))
         ledger = Ledger(self.database, self.publication, connection)
-        differences = ledger.compare(list(keys), forced=forced, lane=lane)
-        self._record_failure(connection, lane, FORCED_ROW if forced else ROW, differences.failures)
+        differences = ledger.compare(list(keys), forced=forced, priority=priority)
+        self._record_failure(connection, priority, FORCED_ROW if forced else ROW, differences.failures)
         ledger.apply(differences)
         self._count(differences)
         return bool(markers) and (not keys or len(differences.failures) < len(keys))
 
-    def _take_markers(self, connection: Connection, lane: Lane, limit: int) -> list[Marker]:
-        """Read and delete the oldest committed markers of a lane."""
-        in_lane = f"publication = '{self.name}' AND lane = {lane:d}"
-        sql = (
-            f"SELECT marker_id, source, row_key FROM pillarbox_marker WHERE {in_lane} ORDER BY marker_id LIMIT {limit}"
-        )
+    def _take_markers(self, connection: Connection, priority: Priority, limit: int) -> list[Marker]:
+        """Read and delete the oldest committed markers of a priority."""
+        wanted = f"publication = '{self.name}' AND priority = {priority:d}"
+        sql = f"SELECT marker_id, source, row_key FROM pillarbox_marker WHERE {wanted} ORDER BY marker_id LIMIT {limit}"
         markers = list(map(Marker._make, fetch(connection, self.database.naming(sql))))
         if not markers:
             return []
 
         ids = [str(marker.marker_id) for marker in markers]
         if dialect_of(connection) is MYSQL:
-            # With IN, it may scan the lane, and wait for a writer's uncommitted marker.
+            # With IN, it may scan other markers, and wait for a writer's uncommitted marker.
             sql = f"""
                 DELETE m FROM (SELECT {" AS id UNION ALL SELECT ".join(ids)} AS id) AS taken
-                STRAIGHT_JOIN pillarbox_marker m FORCE INDEX (PRIMARY) ON {in_lane} AND marker_id = taken.id
+                STRAIGHT_JOIN pillarbox_marker m FORCE INDEX (PRIMARY) ON {wanted} AND marker_id = taken.id
             """
         else:
             in_range = f"marker_id BETWEEN {ids[0]} AND {ids[-1]}"
-            sql = f"DELETE FROM pillarbox_marker WHERE {in_lane} AND {in_range} AND marker_id IN ({', '.join(ids)})"
+            sql = f"DELETE FROM pillarbox_marker WHERE {wanted} AND {in_range} AND marker_id IN ({', '.join(ids)})"
         self.execute(connection, sql)
         return markers
 
@@ -266,14 +267,14 @@ class Builder:
         if len(keys) <= limit:
             return [self.publication.parse_key(str(key)) for key in keys]
 
-        insert = insert_marker_sql(dialect_of(connection), self.name, Lane.BACKFILL, f"'{ROW}'", "row_key")
+        insert = insert_marker_sql(dialect_of(connection), self.name, Priority.BACKFILL, f"'{ROW}'", "row_key")
         self.execute(connection, f"{insert} FROM ({rows}) AS related", *values)
         return []
 
     def _record_failure(
-        self, connection: Connection | None, lane: Lane, source: str, errors: dict[str, Exception]
+        self, connection: Connection | None, priority: Priority, source: str, errors: dict[str, Exception]
     ) -> None:
-        """Put the rows in the lane for retries, unless there is no connection."""
+        """Mark the rows for a retry, unless there is no connection."""
         if not errors:
             return
 
@@ -283,11 +284,11 @@ class Builder:
             self.last_failure = key, error
 
         self.counts["failed"] += len(errors)
-        if lane is not Lane.FAILED:
+        if priority is not Priority.FAILED:
             log.error("cannot build the event of %s %s (failed rows: %d)", self.name, key, len(errors), exc_info=error)
         if connection is not None:
             for text, keys in keys_by_error.items():
-                self.mark(connection, Lane.FAILED, source, keys, text)
+                self.mark(connection, Priority.FAILED, source, keys, text)
 
     def _count(self, differences: Differences) -> None:
         self.counts.update("changed" if change.entry else "deleted" for change in differences.changes)
@@ -296,23 +297,23 @@ class Builder:
 
     def _start_check(self, connection: Connection) -> bool:
         """Replace the requests with one check. They wait for a running check, which may have passed their rows."""
-        is_running = f"SELECT 1 FROM pillarbox_marker WHERE publication = ? AND lane = {Lane.CHECK:d} LIMIT 1"
+        is_running = f"SELECT 1 FROM pillarbox_marker WHERE publication = ? AND priority = {Priority.CHECK:d} LIMIT 1"
         if self.execute(connection, is_running, self.name).all():
             return False
 
-        requests = self._take_markers(connection, Lane.REQUEST, _LIVE_BATCH_SIZE)
+        requests = self._take_markers(connection, Priority.REQUEST, _LIVE_BATCH_SIZE)
         if len(requests) == _LIVE_BATCH_SIZE:
             self.request_check(connection)
         elif requests:
-            self.mark(connection, Lane.CHECK, ROW, [json.dumps(CheckPosition())])
+            self.mark(connection, Priority.CHECK, ROW, [json.dumps(CheckPosition())])
         return bool(requests)
 
     def _continue_check(self, connection: Connection, size: int, error: Exception | None) -> bool:
-        markers = self._take_markers(connection, Lane.CHECK, 1)
+        markers = self._take_markers(connection, Priority.CHECK, 1)
         for marker in markers:
             position = self._check_page(connection, size, error, position=CheckPosition(*json.loads(marker.key)))
             if position is not None:
-                self.mark(connection, Lane.CHECK, ROW, [json.dumps(position)])
+                self.mark(connection, Priority.CHECK, ROW, [json.dumps(position)])
         return bool(markers)
 
     def _check_page(
@@ -344,7 +345,7 @@ class Builder:
             differences = Differences(failures=dict.fromkeys(map(str, keys), error))
 
         source = FORCED_ROW if force else ROW
-        self._record_failure(None if dry_run else connection, Lane.CHECK, source, differences.failures)
+        self._record_failure(None if dry_run else connection, Priority.CHECK, source, differences.failures)
         self._count(differences)
         if not dry_run:
             ledger.apply(differences)

@@ -18,7 +18,7 @@ from sqlalchemy import Connection
 from pillarbox.core.outbox.drafts import MAX_TRANSACTION_BYTES, SizeLimits
 from pillarbox.core.rows.publication import Publication, RowDatabase
 from pillarbox.db.dialects import POSTGRES, dialect_of
-from pillarbox.db.markers import LIVE_LANES, Lane
+from pillarbox.db.markers import LIVE_PRIORITIES, Priority
 from pillarbox.db.raw_sql import encode_json, execute, placeholders
 from pillarbox.db.triggers import digest
 from pillarbox.errors import UnpublishableWriteError
@@ -94,8 +94,10 @@ class Ledger:
         self._publication = publication
         self._connection = connection
 
-    def compare(self, keys: Sequence[Any], *, forced: Collection[Any] = (), lane: Lane = Lane.CHECK) -> Differences:
-        """Read the rows of keys from this lane, and build their events. The rows in ``forced`` count as changed."""
+    def compare(
+        self, keys: Sequence[Any], *, forced: Collection[Any] = (), priority: Priority = Priority.CHECK
+    ) -> Differences:
+        """Read the rows of keys with this priority, and build their events. The rows in ``forced`` count as changed."""
         differences = Differences()
         if not keys:
             return differences
@@ -121,7 +123,7 @@ class Ledger:
                 # A copy may know the key's earlier row by another column, such as a public ID.
                 stored = old.deletion if old is not None and key in rows else None
                 is_same = change is not None and change.entry is not None and change.entry.deletion == stored
-                if stored is not None and not is_same and (lane is Lane.DELETED or key in self._deleted_keys):
+                if stored is not None and not is_same and (priority is Priority.DELETED or key in self._deleted_keys):
                     differences.changes.append(_decode(text, stored))
                     old = None
 
@@ -134,7 +136,7 @@ class Ledger:
                 else:
                     unchanged[old.event_id] = key, change
 
-            if lane in LIVE_LANES and unchanged:
+            if priority in LIVE_PRIORITIES and unchanged:
                 differences.changes += self._find_overwritten(unchanged)
 
         return differences
@@ -142,7 +144,7 @@ class Ledger:
     @cached_property
     def _deleted_keys(self) -> set[Any]:
         """The keys whose deletion still has a marker. Read after the rows, they include each one that those reflect."""
-        sql = f"SELECT row_key FROM pillarbox_marker WHERE publication = ? AND lane = {Lane.DELETED:d}"
+        sql = f"SELECT row_key FROM pillarbox_marker WHERE publication = ? AND priority = {Priority.DELETED:d}"
         return set(map(self._publication.parse_key, self._execute(sql, self._publication.name).scalars()))
 
     def _find_overwritten(self, unchanged: dict[str, tuple[Any, Change]]) -> list[Change]:

@@ -195,7 +195,7 @@ def begin_sql(dialect_name: str) -> list[str]:
     """
     read_committed = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
     if dialect_name == "postgresql":
-        # The timeout frees a frozen process's lock. A bitmap scan would read a whole lane for its first markers.
+        # The timeout frees a frozen process's lock. A bitmap scan would read all markers to find the first ones.
         timeout = "set_config('idle_in_transaction_session_timeout', '60s', true)"
         return [read_committed, f"SELECT {timeout}, set_config('enable_bitmapscan', 'off', true)"]
     return [] if dialect_name == "sqlite" else [read_committed]

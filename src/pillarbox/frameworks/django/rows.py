@@ -20,7 +20,7 @@ from pillarbox.core.rows.builder import Builder
 from pillarbox.core.rows.installation import install_triggers
 from pillarbox.core.rows.publication import Declaration, Join, Path, Publication, Relation, begin_sql
 from pillarbox.db.connections.execution_options import CREDENTIALS_OPTION
-from pillarbox.db.markers import FORCED_ROW, Lane
+from pillarbox.db.markers import FORCED_ROW, Priority
 from pillarbox.db.naming import PLAIN
 from pillarbox.db.triggers import KeyColumn
 from pillarbox.errors import ConfigError
@@ -97,7 +97,7 @@ class _MarkedRows:
     def publish(self, keys: Sequence[Any], *, skip_locked: bool) -> Sequence[Any]:
         with self._builders[0].database.begin() as connection:
             for builder in self._builders:
-                builder.mark(connection, Lane.BACKFILL, FORCED_ROW, [str(key) for key in keys])
+                builder.mark(connection, Priority.BACKFILL, FORCED_ROW, [str(key) for key in keys])
         return keys
 
 

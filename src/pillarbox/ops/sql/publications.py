@@ -9,7 +9,7 @@ from sqlalchemy import Connection, select
 
 from pillarbox.db.clock import aware
 from pillarbox.db.inspection import has_table
-from pillarbox.db.markers import LIVE_LANES, Lane
+from pillarbox.db.markers import LIVE_PRIORITIES, Priority
 from pillarbox.db.schema import outbox_marker, outbox_publication
 
 MAX_FAILURES: Final = 100
@@ -42,9 +42,12 @@ def read_publications(connection: Connection) -> list[PublicationFacts]:
     for row in connection.execute(select(outbox_publication).order_by(outbox_publication.c.publication)).all():
         markers = select().where(marker.publication == row.publication).order_by(marker.marker_id)
         first = markers.add_columns(marker.marked_at).limit(1)
-        times = [connection.scalar(first.where(marker.lane == lane.value)) for lane in (*LIVE_LANES, Lane.CHECK)]
+        times = [
+            connection.scalar(first.where(marker.priority == priority.value))
+            for priority in (*LIVE_PRIORITIES, Priority.CHECK)
+        ]
         oldest = min(filter(None, times), default=None)
-        failed = markers.add_columns(marker.row_key, marker.error).where(marker.lane == Lane.FAILED.value)
+        failed = markers.add_columns(marker.row_key, marker.error).where(marker.priority == Priority.FAILED.value)
         publication = PublicationFacts(
             name=row.publication,
             seen_at=row.seen_at and aware(row.seen_at),

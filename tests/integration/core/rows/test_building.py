@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, object_session, with_loader_criteria
 
 from pillarbox import Event, Pillarbox, PillarboxError
-from pillarbox.db.markers import Lane
+from pillarbox.db.markers import Priority
 from pillarbox.testing import OutboxRecorder
 from services.waiting import wait_until
 from tests.support.databases.migrations import on_databases
@@ -103,7 +103,7 @@ def test_a_live_change_goes_before_the_many_rows_of_a_related_change(catalog: Ca
     before = len(catalog.events())
 
     catalog.execute("UPDATE brands SET name = 'ACME'")
-    catalog.builder.build(Lane.LIVE)
+    catalog.builder.build(Priority.LIVE)
     catalog.execute("UPDATE products SET name = 'live' WHERE id = 609")
     catalog.assert_exact()
     assert catalog.events()[before][0] == "609"
@@ -131,7 +131,7 @@ def test_a_failing_row_delays_no_other_and_is_retried(create_catalog: Callable[.
 
     is_fixed = True
     catalog.assert_exact()
-    assert not catalog.builder.find_lanes()
+    assert not catalog.builder.find_priorities()
 
 
 @on_databases("sqlite")
@@ -286,22 +286,22 @@ REPLACE_ITEM = ("DELETE FROM items", "INSERT INTO items VALUES (1, 'B')")
 
 @pytest.mark.matrix("each_case_on_mysql_and_postgres")
 @pytest.mark.parametrize(
-    ("statements", "first_lane", "expected"),
+    ("statements", "first_priority", "expected"),
     [
-        (REPLACE_ITEM, Lane.DELETED, [("deleted", "A"), ("changed", "B")]),
-        (REPLACE_ITEM, Lane.LIVE, [("deleted", "A"), ("changed", "B")]),
-        (("DELETE FROM items", "INSERT INTO items VALUES (1, 'A')"), Lane.DELETED, []),
-        (("UPDATE items SET public_id = 'B'",), Lane.LIVE, [("changed", "B")]),
+        (REPLACE_ITEM, Priority.DELETED, [("deleted", "A"), ("changed", "B")]),
+        (REPLACE_ITEM, Priority.LIVE, [("deleted", "A"), ("changed", "B")]),
+        (("DELETE FROM items", "INSERT INTO items VALUES (1, 'A')"), Priority.DELETED, []),
+        (("UPDATE items SET public_id = 'B'",), Priority.LIVE, [("changed", "B")]),
         (
             ("INSERT INTO items VALUES (2, 'A')", "DELETE FROM items WHERE id = 1"),
-            Lane.BACKFILL,
+            Priority.BACKFILL,
             [("deleted", "A"), ("changed", "A")],
         ),
     ],
     ids=["reused key", "reused during a batch", "same row", "no deletion", "moved public ID"],
 )
 def test_a_row_is_deleted_from_the_copy_before_another_takes_its_key_or_public_id(
-    database_url: str, statements: tuple[str, ...], first_lane: Lane, expected: list[tuple[str, str]]
+    database_url: str, statements: tuple[str, ...], first_priority: Priority, expected: list[tuple[str, str]]
 ) -> None:
     engine, box, item_class = declare(database_url, Integer)
     item_class.metadata.create_all(engine)
@@ -312,7 +312,7 @@ def test_a_row_is_deleted_from_the_copy_before_another_takes_its_key_or_public_i
             for statement in transaction:
                 connection.execute(text(statement))
 
-    builder.build(first_lane)
+    builder.build(first_priority)
     builder.build_all()
     with engine.connect() as connection:
         events = connection.execute(text("SELECT event_type, payload FROM pillarbox_event ORDER BY id")).all()

@@ -3,7 +3,7 @@
 import pytest
 from sqlalchemy import create_engine, insert, text
 
-from pillarbox.db.markers import Lane
+from pillarbox.db.markers import Priority
 from pillarbox.ops.sql.publications import read_publications
 from tests.support.outbox.catalog import Catalog, Product
 from tests.support.rows_read.meter import count_rows
@@ -24,9 +24,9 @@ def test_each_statement_reads_a_bounded_number_of_rows(catalog: Catalog) -> None
     catalog.engine.dispose()  # Only new connections are measured.
     admin = create_engine(catalog.url, isolation_level="AUTOCOMMIT")
     with count_rows(admin, {}) as meter:
-        for lane in (Lane.LIVE, Lane.REQUEST, Lane.CHECK, Lane.CHECK):
-            assert lane in catalog.builder.find_lanes()
-            catalog.builder.build(lane)
+        for priority in (Priority.LIVE, Priority.REQUEST, Priority.CHECK, Priority.CHECK):
+            assert priority in catalog.builder.find_priorities()
+            catalog.builder.build(priority)
         with catalog.engine.connect() as connection:
             read_publications(connection)
     admin.dispose()

@@ -11,13 +11,13 @@ CREATE TABLE IF NOT EXISTS pillarbox_publication (
 
 CREATE TABLE IF NOT EXISTS pillarbox_marker (
     publication VARCHAR(100) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
-    lane SMALLINT NOT NULL,
+    priority SMALLINT NOT NULL,
     marker_id BIGINT NOT NULL,
     source VARCHAR(32) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
     row_key MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,
     marked_at DATETIME(6) NOT NULL,
     error MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
-    PRIMARY KEY (publication, lane, marker_id)
+    PRIMARY KEY (publication, priority, marker_id)
 ) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
 
 CREATE TABLE IF NOT EXISTS pillarbox_ledger (

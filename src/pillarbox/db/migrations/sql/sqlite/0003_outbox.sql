@@ -11,13 +11,13 @@ CREATE TABLE IF NOT EXISTS pillarbox_publication (
 
 CREATE TABLE IF NOT EXISTS pillarbox_marker (
     publication VARCHAR(100) NOT NULL,
-    lane SMALLINT NOT NULL,
+    priority SMALLINT NOT NULL,
     marker_id BIGINT NOT NULL,
     source VARCHAR(32) NOT NULL,
     row_key TEXT NOT NULL,
     marked_at DATETIME NOT NULL,
     error TEXT,
-    PRIMARY KEY (publication, lane, marker_id)
+    PRIMARY KEY (publication, priority, marker_id)
 ) WITHOUT ROWID;
 
 CREATE TABLE IF NOT EXISTS pillarbox_ledger (
