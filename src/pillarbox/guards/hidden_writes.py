@@ -10,19 +10,31 @@ from typing import Final
 from pillarbox.guards.history import WatchedConnection, is_in_failed_transaction
 from pillarbox.guards.statement import WRITES, Statement
 
-# Each write to a local table assigns a transaction ID, but so do SELECT ... FOR UPDATE and temporary tables. So the
-# marks are the write locks on other tables, with their numbers of changed rows. pg_locks is read only if necessary.
-# DDL such as DROP TABLE leaves no such lock, but only temporary objects could explain its transaction ID.
-_POSTGRES_MARKS: Final = """
-    SELECT l.relation::bigint, pg_stat_get_xact_tuples_inserted(l.relation)
-        + pg_stat_get_xact_tuples_updated(l.relation) + pg_stat_get_xact_tuples_deleted(l.relation) + 1, l.mode
-    FROM pg_locks l JOIN pg_class c ON c.oid = l.relation
-    WHERE ({looks_written} OR txid_current_if_assigned() IS NOT NULL)
-        AND (c.relkind = 'f' OR c.relkind IN ('r', 'p', 'm') AND txid_current_if_assigned() IS NOT NULL)
-        AND l.pid = pg_backend_pid() AND c.relpersistence <> 't'
-        AND l.mode IN ('RowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
+_CHANGED_ROWS: Final = " + ".join(f"pg_stat_get_xact_tuples_{verb}(oid)" for verb in ("inserted", "updated", "deleted"))
+
+# Each write to a local table assigns a transaction ID, but so do row locks, LOCK, sequences and temporary tables. So
+# the marks are the write locks on other tables, with their numbers of changed rows. pg_locks is read only if necessary.
+# DDL such as CREATE SCHEMA leaves no such lock, but changes the catalog. Its counts can include the connection's last
+# few seconds, so they decide only if no lock explains the transaction ID. A dropped table may have been temporary.
+_POSTGRES_MARKS: Final = f"""
+    WITH locks AS (
+        SELECT c.oid, c.relkind, c.relpersistence, c.xmin, l.mode
+        FROM pg_locks l LEFT JOIN pg_class c ON c.oid = l.relation
+        WHERE ({{looks_written}} OR txid_current_if_assigned() IS NOT NULL)
+            AND l.pid = pg_backend_pid() AND l.locktype = 'relation' AND l.mode <> 'AccessShareLock'
+    ), catalog_changes AS (
+        SELECT FROM pg_class WHERE oid < 16384 AND relkind = 'r' AND {_CHANGED_ROWS} > 0
+    )
+    SELECT oid::bigint, {_CHANGED_ROWS} + 1, mode FROM locks
+    WHERE (relkind = 'f' OR relkind IN ('r', 'p', 'm') AND txid_current_if_assigned() IS NOT NULL)
+        AND relpersistence <> 't'
+        AND (mode = 'RowExclusiveLock'
+            OR mode = 'AccessExclusiveLock' AND (age(xmin) <= 0 OR EXISTS (SELECT FROM catalog_changes)))
     UNION ALL
-    SELECT 0, 1, 'DDL' WHERE {looks_written} AND txid_current_if_assigned() IS NOT NULL AND pg_my_temp_schema() = 0
+    SELECT 0, 1, 'DDL' WHERE txid_current_if_assigned() IS NOT NULL
+        AND NOT EXISTS (SELECT FROM locks WHERE relpersistence = 't' OR oid IS NULL AND pg_my_temp_schema() <> 0)
+        AND ({{looks_written}}
+            OR NOT EXISTS (SELECT FROM locks WHERE oid IS NOT NULL) AND EXISTS (SELECT FROM catalog_changes))
 """
 _MARKS: Final = {
     "postgresql": _POSTGRES_MARKS,
@@ -68,8 +80,10 @@ class WritesSince:
             self._has_changed_rows = True
 
         is_needed = self._marks is None and not self._has_changed_rows and watched.vendor in _MARKS
-        if is_needed and (self._is_eager or statement.effect != "none") and not statement.needs_last_result:
+        if is_needed and not statement.needs_last_result and (self._is_eager or statement.effect != "none"):
             self._marks = self._read_marks(looks_written=False)
+        elif is_needed and statement.effect != "none":  # No query may precede it, so earlier writes count too.
+            self._marks = NO_MARKS
 
     def exist(self) -> bool:
         """Return whether the transaction has written. If the server cannot tell, the statements' text decides."""

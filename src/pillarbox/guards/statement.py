@@ -29,7 +29,8 @@ _READ: Final = re.compile(
 _CHANGES_ROWS: Final = re.compile(r"(?:insert|update|delete|replace|load)\b")
 _OWN_TABLE: Final = re.compile(r"pillarbox_(?:(inbox_event)|(?!inbox_)\w{0,30}(?:event|ready|parked)\b)")
 _FUNCTION_CALL: Final = re.compile(r"(?<![\w$])([\w$]++)[`\"]?\s*+\(")
-_SELECTS_INTO: Final = re.compile(r"\binto\b")  # On PostgreSQL, that creates a table.
+# On PostgreSQL, INTO creates a table. After SQL_CALC_FOUND_ROWS, it would be too late to read the server's counters.
+_NEEDS_SERVER: Final = re.compile(r"\b(?:into|sql_calc_found_rows)\b")
 _USES_LAST_RESULT: Final = re.compile(r"\b(?:found_rows|row_count)\s*+\(|^show\s++(?:warnings|errors)")
 
 _EXPLICIT_END: Final = (
@@ -71,7 +72,7 @@ _BUILT_IN: Final = frozenset(
         *("all", "and", "any", "as", "by", "distinct", "else", "exists", "filter", "from", "having", "in", "join"),
         *("lateral", "like", "not", "on", "or", "over", "select", "then", "union", "using", "values", "when", "where"),
         *("avg", "cast", "coalesce", "count", "lower", "max", "min", "now", "sum", "upper"),
-        *("current_schema", "database", "version", "char", "decimal", "numeric", "varchar"),
+        *("current_schema", "database", "version", "found_rows", "row_count", "char", "decimal", "numeric", "varchar"),
     }
 )
 
@@ -173,8 +174,7 @@ def _read(text: str, vendor: str, parameters: Any) -> Statement:
         savepoint=(savepoint[1] or savepoint[2], savepoint[3]) if savepoint else None,
         state=max(_list_states(code, state_parts, vendor, parameters), default=State.NONE),
         takes_lock="_lock" in code and bool(_TAKES_LOCK.search(code)),
-        needs_last_result=vendor == "mysql"
-        and bool(_USES_LAST_RESULT.search(code) or (effect == "none" and "sql_calc_found_rows" in code)),
+        needs_last_result=vendor == "mysql" and bool(_USES_LAST_RESULT.search(code)),
     )
 
 
@@ -187,7 +187,7 @@ def _find_effect(text: str, parts: list[str]) -> Effect:
         return "record" if own_table[1] else "event"
 
     calls_function = not _BUILT_IN.issuperset(_FUNCTION_CALL.findall(text))
-    may_write = calls_function or len(parts) > 1 or reads[0]["unknown"] or _SELECTS_INTO.search(text)
+    may_write = calls_function or len(parts) > 1 or reads[0]["unknown"] or _NEEDS_SERVER.search(text)
     return "unknown" if may_write else "none"
 
 

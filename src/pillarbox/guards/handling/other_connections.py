@@ -65,7 +65,7 @@ def check_statement(watched: WatchedConnection, statement: Statement) -> After |
     action = f"tried to run {statement.describe()!r}"
     if _is_refused_in_advance(watched, statement):
         scope.refuse(action)
-    if watched.vendor == "sqlite" or (statement.needs_last_result and statement.effect not in WRITES):
+    if watched.vendor == "sqlite":
         return None
 
     if statement.command == "unlock":  # MySQL commits if tables are locked.
@@ -137,10 +137,12 @@ def _begin_own_transaction(
     watched: WatchedConnection, statement: Statement, scope: HandlerScope, action: str
 ) -> After | None:
     is_mysql = watched.vendor == "mysql"
-    has_later_results = is_mysql and (statement.is_streamed or statement.command == "call")  # COMMIT would drop them.
     is_temporary_table = is_mysql and statement.command in ("create", "drop")  # Other DDL has been refused.
-    if statement.effect == "none" or has_later_results or is_temporary_table:
+    if statement.effect == "none" or is_temporary_table:
         return None
+
+    if is_mysql and (statement.is_streamed or statement.command == "call"):  # COMMIT would drop its later results.
+        scope.refuse(f"{action}, which may write and cannot be checked outside a transaction,")
 
     # On PostgreSQL, READ ONLY would also refuse nextval(). On MySQL, asking afterwards would reset FOUND_ROWS().
     watched.query("START TRANSACTION READ ONLY" if is_mysql else "BEGIN", has_rows=False)

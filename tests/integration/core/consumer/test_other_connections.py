@@ -98,15 +98,17 @@ def test_write_is_refused_and_the_event_is_kept_although_the_handler_catches_the
     assert (list_codes(service, consumer), service.harness.notes()) == (["PB-064"], [])
 
 
+def run_and_commit(engine: Engine, *statements: str, **options: Any) -> None:
+    with engine.execution_options(**options).begin() as second:
+        for statement in statements:
+            second.exec_driver_sql(statement)
+
+
 def run_on_second_connection(service: Service, *statements: str, **options: Any) -> list[str]:
     """Commit the statements in a handler, and return the codes of its dead letters."""
 
-    def work(session: Session, event: Received[Thing]) -> None:
-        with service.harness.database.execution_options(**options).begin() as second:
-            for statement in statements:
-                second.exec_driver_sql(statement)
-
-    return list_codes(service, service.consume(service.consumer(work)))
+    consumer = service.consumer(lambda *_: run_and_commit(service.harness.database, *statements, **options))
+    return list_codes(service, service.consume(consumer))
 
 
 @on_postgres
@@ -133,9 +135,40 @@ def test_write_behind_a_harmless_keyword_is_refused(service: Service, statement:
 @on_sync_servers
 @on_each_mode
 def test_ddl_is_refused(service: Service, options: Any) -> None:
-    service.harness.database.dispose()  # PostgreSQL cannot tell in a session that has had temporary tables.
+    with service.harness.database.begin() as connection:  # An earlier temporary table does not explain it.
+        connection.exec_driver_sql("CREATE TEMPORARY TABLE earlier (n int)")
+
     assert run_on_second_connection(service, f"CREATE VIEW second AS SELECT * FROM {TABLE}", **options) == ["PB-064"]
     assert "second" not in inspect(service.harness.database).get_view_names()
+    service.harness.database.dispose()
+
+
+@on_postgres
+@on_each_mode
+@pytest.mark.parametrize("ddl", ["CREATE SCHEMA second", "DROP TABLE spare", "TRUNCATE spare"])
+def test_ddl_in_a_function_is_refused(service: Service, options: Any, ddl: str) -> None:
+    engine = service.harness.database
+    with engine.begin() as connection:
+        connection.exec_driver_sql("DROP TABLE IF EXISTS spare; CREATE TABLE spare AS SELECT 1 AS n")
+        connection.exec_driver_sql(f"CREATE OR REPLACE FUNCTION change() RETURNS void LANGUAGE sql AS '{ddl}'")
+
+    engine.dispose()
+    assert run_on_second_connection(service, "SELECT change()", **options) == ["PB-064"]
+    with engine.connect() as connection:
+        assert connection.execute(text("SELECT n, to_regnamespace('second') FROM spare")).all() == [(1, None)]
+
+
+@on_postgres
+@pytest.mark.parametrize(
+    "statement", ["LOCK spare", "SELECT abs(n) FROM spare FOR UPDATE", "ANALYZE spare", "SELECT txid_current()"]
+)
+def test_a_transaction_id_alone_is_no_write(service: Service, statement: str) -> None:
+    with service.harness.database.begin() as connection:
+        connection.exec_driver_sql("DROP TABLE IF EXISTS spare; CREATE TABLE spare AS SELECT 1 AS n")
+
+    service.harness.database.dispose()
+    consumer = service.consumer(lambda *_: run_and_commit(service.harness.database, statement))
+    assert service.consume(consumer).stats.retried == 0
 
 
 @on_sync_servers
@@ -212,14 +245,15 @@ def test_write_in_an_anonymous_block_is_refused(service: Service) -> None:
 
 
 @on_mysql
+@on_each_mode
 @pytest.mark.parametrize("declaration", ["", "READS SQL DATA"])
-def test_procedure_cannot_write_whatever_it_declares(service: Service, declaration: str) -> None:
+def test_procedure_cannot_write_whatever_it_declares(service: Service, declaration: str, options: Any) -> None:
     body = INSERT if declaration else f"BEGIN {INSERT}; COMMIT; END"
     with service.harness.database.begin() as connection:
         connection.exec_driver_sql("DROP PROCEDURE IF EXISTS save_note")
         connection.exec_driver_sql(f"CREATE PROCEDURE save_note() {declaration} {body}")
 
-    assert run_on_second_connection(service, "CALL save_note()") == ["PB-064"]
+    assert run_on_second_connection(service, "CALL save_note()", **options) == ["PB-064"]
     assert service.harness.notes() == []
 
 
@@ -232,10 +266,25 @@ def test_the_check_does_not_change_found_rows(service: Service, options: Any) ->
         with service.harness.database.execution_options(**options).begin() as second:
             for column in ("n", "abs(n)"):
                 second.execute(text(f"SELECT SQL_CALC_FOUND_ROWS {column} FROM (SELECT 1 n UNION SELECT 2) t LIMIT 1"))
-                totals.append(second.scalar(text("SELECT FOUND_ROWS()")))
+                totals.append(second.scalar(text(f"SELECT {column.replace('n', 'FOUND_ROWS()')}")))
 
-    service.consume(service.consumer(work))
-    assert totals == [2, 2]
+    write_in_session(service.harness.database)  # The server counts the writes of a pooled connection's whole life.
+    assert (list_codes(service, service.consume(service.consumer(work))), totals) == ([], [2, 2])
+
+
+@on_mysql
+@on_each_mode
+def test_function_cannot_write_beside_found_rows(service: Service, options: Any) -> None:
+    with writing_function(service.harness.database) as call:
+        codes = run_on_second_connection(service, f"{call}, FOUND_ROWS()", **options)
+    assert (codes, service.harness.notes()) == (["PB-064"], [])
+
+
+@on_mysql
+def test_function_cannot_write_in_a_streamed_query_in_autocommit_mode(service: Service) -> None:
+    with writing_function(service.harness.database) as call:
+        codes = run_on_second_connection(service, call, isolation_level="AUTOCOMMIT", stream_results=True)
+    assert (codes, service.harness.notes()) == (["PB-064"], [])
 
 
 @on_sync_servers
