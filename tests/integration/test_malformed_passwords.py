@@ -84,12 +84,15 @@ def test_an_engines_errors_hide_a_password_option_with_an_at_sign(location: str)
     assert not find_leaks(f"postgresql+psycopg://{location}/shop?password={{}}", connect, ["Zq9a@Zq9b"])
 
 
+@pytest.mark.parametrize("use", [install, lambda engine: check_database_responds(Config(database=engine))])
 @pytest.mark.parametrize("location", ["127.0.0.1:1/shop", "127.0.0.1"])
-def test_an_engines_errors_hide_the_end_of_a_password_with_an_at_sign_and_a_slash(location: str) -> None:
+def test_an_engines_errors_hide_the_end_of_a_password_with_an_at_sign_and_a_slash(
+    location: str, use: Callable[..., object]
+) -> None:
     engine = create_engine(f"postgresql+psycopg://app:Zq9a@127.0.0.1:1/Zq9b@{location}")
 
     with pytest.raises(InvalidUrlError, match="%40") as refusal:
-        check_database_responds(Config(database=engine))
+        use(engine)
     assert not PASSWORD_PARTS.search(str(refusal.value))
 
 
