@@ -40,7 +40,10 @@ _MAY_VARY: Final = re.compile(
     re.VERBOSE,
 )
 
-_WORD: Final = re.compile(r"\w+(?:(?:[.@-]|(?<=\d):(?=\d\d\b))\w+)*")  # A UUID, a version or a time is one word.
+_PART: Final = r"(?:[^\W\d]++-)*\w+"  # PB-064 is one word. 410-a8f3 is two, because it may be a code and an ID.
+_WORD: Final = re.compile(  # A UUID, a version or a time is one word.
+    rf"\w{{8}}(?:-\w{{4}}){{3}}-\w{{12}}\b|(?:\d{{4}}-\d\d-)?{_PART}(?:(?:[.@]|(?<=\d):(?=\d\d\b)){_PART})*"
+)
 _MAX_KIND_WORDS: Final = 100  # A long error is cut before it is stored, at a place that depends on its IDs.
 
 
@@ -59,8 +62,8 @@ def error_kind(error: str) -> str:
 def error_words(error: str) -> set[str]:
     """Return the words of an error, without its SQL statement. Punctuation separates words.
 
-    >>> sorted(error_words('{"status":503,"id":"a8-f3"}'))
-    ['503', 'a8-f3', 'id', 'status']
+    >>> sorted(error_words('{"status":503,"id":"ord-8f3"}'))
+    ['503', 'id', 'ord-8f3', 'status']
     """
     return set(_WORD.findall(_remove_sql_details(error)))
 
