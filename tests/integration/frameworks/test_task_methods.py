@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 from pillarbox import errors, relay_for
 from pillarbox.frameworks.celery import delay
 from pillarbox.frameworks.dramatiq import configure, send
-from pillarbox.testing.recorder import read_schedule
+from pillarbox.testing.sql.stored_events import read_schedule
 from tests.support.frameworks.workers import installed_engine
 
 

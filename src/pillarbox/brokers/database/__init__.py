@@ -12,7 +12,7 @@ ADAPTER = BrokerAdapter(
     publisher="pillarbox.brokers.database.publisher:DatabasePublisher",
     source="pillarbox.brokers.database.source:DatabaseSource",
     topic_reader="pillarbox.brokers.database.sql.topics:Topics",
-    history="pillarbox.brokers.database.history:read_history",
+    history="pillarbox.brokers.database.sql.history:read_history",
     subscriptions="pillarbox.brokers.database.sql.topics:read_subscriptions",
     install="pillarbox.brokers.database.connection:install_tables",
 )

@@ -13,6 +13,7 @@ from typing import Final
 from sqlalchemy import Connection
 
 from pillarbox.brokers.database.connection import BrokerDatabase
+from pillarbox.brokers.database.sql.checks import count_published
 from pillarbox.db.sql import incidents
 from pillarbox.db.sql.outbox_state import read_state, write_state
 from pillarbox.errors import BrokerError
@@ -47,8 +48,7 @@ class RestoreDetector:
             name, count = row or (None, 0)
             expected = count if name == self.broker_name else 0
 
-        [(total,)] = self._broker.query("SELECT SUM(next_offset) FROM pillarbox_broker_partition")
-        published = int(total or 0)
+        published = count_published(self._broker)
         if published < expected:
             lost = counted(expected - published, "message")
             change = f"found that {self.broker_name} has lost at least {lost}"

@@ -14,21 +14,20 @@ from django.db import connections, transaction
 
 from pillarbox.core.consumer import Consumer
 from pillarbox.core.outbox.sql.insert import ConnectionExecutor, Row, find_stored_ids
-from pillarbox.db.schema import inbox_metadata, outbox_meta, outbox_metadata, outbox_partition, outbox_relay
 from pillarbox.frameworks.django import conf, outbox
 from pillarbox.frameworks.django.changes import list_declarations
 from pillarbox.frameworks.django.consumer import discover
 from pillarbox.frameworks.django.rows import create_builders
 from pillarbox.frameworks.django.transactions import borrow_connection
-from pillarbox.testing.recorder import (
-    HasConsumers,
-    OutboxRecorder,
+from pillarbox.testing.recorder import HasConsumers, OutboxRecorder
+from pillarbox.testing.rows import build_events
+from pillarbox.testing.sql.stored_events import (
     Schedule,
     StoredEvent,
+    delete_all_rows,
     parse_stored_event,
     read_schedule,
 )
-from pillarbox.testing.rows import build_events
 
 
 class DjangoRecorder(OutboxRecorder):
@@ -165,6 +164,4 @@ def clear_tables(using: conf.Using = None) -> None:
     """
     alias = conf.resolve_alias(using)
     with transaction.atomic(alias), borrow_connection(alias) as connection:
-        for table in (*outbox_metadata.sorted_tables, *inbox_metadata.sorted_tables):
-            if table not in (outbox_meta, outbox_partition, outbox_relay):
-                connection.execute(table.delete())
+        delete_all_rows(connection)
