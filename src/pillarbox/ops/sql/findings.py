@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Literal
 
@@ -33,7 +33,7 @@ class Finding:
     severity: Severity
     title: str
     advice: str
-    commands: Sequence[str]
+    commands: Sequence[str] = field(default_factory=list)
     evidence: Sequence[str] = ()
     since: datetime | None = None
     events: int | None = None

@@ -18,6 +18,11 @@ from pillarbox.support.text.i18n import gettext
 _ESSENTIAL_PARTS: Final = ("relays", "partitions", "backlog", "holds", "dead letters", "destinations")
 """Without one of these parts of the outbox, a status can miss a stopped relay, a stopped consumer or a failure."""
 
+_END_SESSION: Final = gettext(
+    "Ask the session's owner to commit or roll back."
+    " Or terminate the session in an SQL client, which rolls back its transaction."
+)
+
 
 def diagnose_database_error(error: Exception | str) -> Finding:
     """Return the finding for a database that could not be read at all."""
@@ -104,10 +109,7 @@ def check_locks(facts: Facts) -> Iterator[Finding]:
             evidence = lock.statement
         else:
             title = gettext("Session {id} ({user}) holds a lock on the outbox", id=lock.session, user=lock.user)
-            advice = gettext(
-                "Ask the session's owner to commit or roll back."
-                " Or terminate the session in an SQL client, which rolls back its transaction."
-            )
+            advice = _END_SESSION
             evidence = f"its last statement: {lock.statement or 'not shown by this server'}"
 
         yield Finding(
@@ -139,10 +141,7 @@ def check_handler_locks(facts: Facts) -> Iterator[Finding]:
                     title=gettext(
                         "Session {id} ({user}) holds a lock that handlers need", id=lock.session, user=lock.user
                     ),
-                    advice=gettext(
-                        "Ask the session's owner to commit or roll back."
-                        " Or terminate the session in an SQL client, which rolls back its transaction."
-                    ),
+                    advice=_END_SESSION,
                     commands=[lock.kill_statement],
                     evidence=[f"its last statement in {database}: {lock.statement or 'not shown by this server'}"],
                     since=facts.now - timedelta(seconds=lock.seconds),
