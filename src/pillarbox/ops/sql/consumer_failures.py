@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Sequence
 from datetime import datetime
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from sqlalchemy import ColumnElement, Connection, and_, func, or_, select, type_coerce
@@ -190,11 +191,7 @@ def _to_sorted_rows(rows: Sequence[Any]) -> list[ConsumerFailureRow]:
     for row in rows:
         error_at = aware(row.failed_at) if row.failed_at else None
         failures.append(ConsumerFailureRow(*row)._replace(error_at=error_at, key=json.loads(row.message_key)))
-    return sorted(failures, key=_sort_key)
-
-
-def _sort_key(row: ConsumerFailureRow) -> tuple[Any, str]:
-    return row.position, row.event_id
+    return sorted(failures, key=attrgetter("position", "event_id"))
 
 
 def read_message(connection: Connection, consumer: str, event_id: str) -> ParkedMessage | None:
@@ -225,19 +222,10 @@ def read_tracebacks(connection: Connection, consumer: str, event_ids: Sequence[s
 
 def read_repairs(connection: Connection, consumer: str, event_id: str) -> list[RepairRecord]:
     """Return what operators have done to an event, oldest first."""
-    query = select(inbox_repair).where(_replay.event_id == event_id, _replay.consumer == consumer)
-    return [
-        RepairRecord(
-            destination_no=0,
-            action=row.action,
-            acted_at=aware(row.acted_at),
-            acted_by=row.acted_by,
-            reason=row.reason,
-            attempts=row.attempts,
-            error=row.error,
-        )
-        for row in connection.execute(query.order_by(REPAIR_ORDER))
-    ]
+    columns = _replay["action", "acted_at", "acted_by", "reason", "attempts", "error"]
+    query = select(*columns).where(_replay.event_id == event_id, _replay.consumer == consumer)
+    rows = connection.execute(query.order_by(REPAIR_ORDER))
+    return [RepairRecord(destination_no=0, **row._asdict())._replace(acted_at=aware(row.acted_at)) for row in rows]
 
 
 def find_new_id(connection: Connection, consumer: str, event_id: str) -> str | None:

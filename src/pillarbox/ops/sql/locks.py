@@ -106,11 +106,7 @@ _MAX_WAITING_SQL_LENGTH: Final = 200
 def find_handler_blockers(connection: Connection) -> list[BlockingSession] | None:
     """Return the sessions that block handlers, in the same form as `find_blocking_sessions`."""
     blockers = _find(connection, _POSTGRES_HANDLER_BLOCKERS, _MYSQL_HANDLER_LOCK_WAITS)
-    if blockers is None:
-        return None
-
-    blockers = [blocker for blocker in blockers if blocker.seconds >= MIN_LOCK_SECONDS and blocker.session is not None]
-    return sorted(blockers, key=lambda blocker: -blocker.seconds)[:_MAX_BLOCKERS]
+    return blockers and [blocker for blocker in blockers if blocker.session is not None]
 
 
 def find_blocking_sessions(connection: Connection) -> list[BlockingSession] | None:
@@ -118,26 +114,23 @@ def find_blocking_sessions(connection: Connection) -> list[BlockingSession] | No
 
     The result is empty on SQLite, and None if the server cannot list its sessions at the moment.
     """
-    blockers = _find(connection, _POSTGRES_BLOCKERS, _MYSQL_LOCK_WAITS)
-    if blockers is None:
-        return None
-
-    blockers = [blocker for blocker in blockers if blocker.seconds >= MIN_LOCK_SECONDS or blocker.session is None]
-    return sorted(blockers, key=lambda blocker: -blocker.seconds)[:_MAX_BLOCKERS]
+    return _find(connection, _POSTGRES_BLOCKERS, _MYSQL_LOCK_WAITS)
 
 
 def _find(connection: Connection, postgres_query: str, mysql_lock_waits: Sequence[str]) -> list[BlockingSession] | None:
+    blockers = []
     if dialect_of(connection) is POSTGRES:
-        return _find_on_postgres(connection, postgres_query)
-    if dialect_of(connection) is not MYSQL:
-        return []
+        blockers = _find_on_postgres(connection, postgres_query)
+    elif dialect_of(connection) is MYSQL:
+        try:
+            blockers = _find_on_mysql(connection, mysql_lock_waits)
+        except exc.DBAPIError as error:
+            if cannot_list_sessions(error):
+                return None
+            raise
 
-    try:
-        return _find_on_mysql(connection, mysql_lock_waits)
-    except exc.DBAPIError as error:
-        if cannot_list_sessions(error):
-            return None
-        raise
+    blockers = [blocker for blocker in blockers if blocker.seconds >= MIN_LOCK_SECONDS or blocker.session is None]
+    return sorted(blockers, key=lambda blocker: -blocker.seconds)[:_MAX_BLOCKERS]
 
 
 def _find_on_postgres(connection: Connection, query: str) -> list[BlockingSession]:

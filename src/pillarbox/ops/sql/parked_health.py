@@ -306,16 +306,6 @@ def _read_rows(connection: Connection, *conditions: Any) -> list[ParkedRow]:
 
     rows: Sequence[Any] = connection.execute(query).all()
     return [
-        ParkedRow(
-            consumer=consumer,
-            event_id=event_id,
-            source=source,
-            state=state,
-            attempts=attempts,
-            error=error,
-            is_claimed=claim != "",
-            parked_at=aware(parked_at),
-            due_at=aware(due_at) if due_at else None,
-        )
-        for consumer, event_id, source, state, attempts, error, claim, parked_at, due_at in rows
+        ParkedRow._make((*unchanged, claim != "", aware(parked_at), aware(due_at) if due_at else None))
+        for *unchanged, claim, parked_at, due_at in rows
     ]

@@ -39,6 +39,11 @@ def list_findings(status: Status, *causes: str) -> list[Finding]:
     return [finding for finding in status.findings if finding.cause in causes]
 
 
+def warn_about(findings: list[Finding], fix: str, *, otherwise: str) -> list[Evidence]:
+    """Report each finding as a warning. If there is none, pass with the text `otherwise`."""
+    return [warned(finding.title, fix) for finding in findings] or [passed(otherwise)]
+
+
 def passed(text: str) -> Evidence:
     """Report that the setup is correct."""
     return Evidence(Verdict.PASS, text)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from pillarbox.ops.doctor.checks import built_in, check, failed, list_findings, passed, unknown, warned
+from pillarbox.ops.doctor.checks import built_in, check, failed, list_findings, passed, unknown, warn_about, warned
 from pillarbox.ops.doctor.context import CheckContext, NotApplicableError
 from pillarbox.ops.doctor.report import Evidence
 from pillarbox.ops.doctor.sql import tables
@@ -82,10 +82,7 @@ def parked_events(context: CheckContext) -> Iterator[Evidence]:
     """Report the consumers' dead letters and retries that `pillarbox status` finds."""
     causes = [name for name, cause in CAUSES.items() if cause.stage == "handlers" and cause.repair == "replay"]
     findings = list_findings(context.read_inbox_status(), *causes)
-    for finding in findings:
-        yield warned(finding.title, "pillarbox status")
-    if not findings:
-        yield passed("no event is a dead letter or keeps failing")
+    yield from warn_about(findings, "pillarbox status", otherwise="no event is a dead letter or keeps failing")
 
 
 @check(
@@ -95,10 +92,11 @@ def parked_events(context: CheckContext) -> Iterator[Evidence]:
 def external_effects(context: CheckContext) -> Iterator[Evidence]:
     """Report the effects in doubt that `pillarbox status` finds. It sees only calls made through `Effects`."""
     findings = list_findings(context.read_inbox_status(), "effects-in-doubt")
-    for finding in findings:
-        yield warned(finding.title, "pillarbox effects list")
-    if not findings:
-        yield passed("no call through Effects needs an operator; other calls are not checked")
+    yield from warn_about(
+        findings,
+        "pillarbox effects list",
+        otherwise="no call through Effects needs an operator; other calls are not checked",
+    )
 
 
 @check(

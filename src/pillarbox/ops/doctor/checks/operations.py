@@ -15,7 +15,7 @@ import msgspec
 
 from pillarbox.db import modes
 from pillarbox.errors import ConfigError, PrometheusUnavailableError
-from pillarbox.ops.doctor.checks import check, list_findings, passed, unknown, warned
+from pillarbox.ops.doctor.checks import check, list_findings, passed, unknown, warn_about, warned
 from pillarbox.ops.doctor.context import REQUEST_TIMEOUT, CannotCheckError, CheckContext
 from pillarbox.ops.doctor.report import Evidence
 from pillarbox.ops.doctor.sql import tables
@@ -85,10 +85,7 @@ def backlog(context: CheckContext) -> Iterator[Evidence]:
 def dead_letters(context: CheckContext) -> Iterator[Evidence]:
     """Report the dead letters that `pillarbox status` finds. With --prometheus, also look for an alert on them."""
     findings = list_findings(context.read_status("dead letters"), "dead-letters")
-    for finding in findings:
-        yield warned(finding.title, "pillarbox failures list")
-    if not findings:
-        yield passed("the relay has no dead letters")
+    yield from warn_about(findings, "pillarbox failures list", otherwise="the relay has no dead letters")
 
     yield _check_alert(context, DEAD_LETTER_ALERT)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection
+from itertools import islice
 from typing import Final, NamedTuple
 
 from sqlalchemy import BindParameter, Connection, bindparam, inspect, text
@@ -12,6 +13,7 @@ from pillarbox.core.relay.sql.mysql import MysqlStatements
 from pillarbox.core.relay.sql.postgres import PostgresStatements
 from pillarbox.core.relay.sql.sqlite import SqliteStatements
 from pillarbox.core.relay.store import Span
+from pillarbox.core.retention.sql.inbox_selection import iter_consumers
 from pillarbox.db import clock
 from pillarbox.db.naming import naming_of
 from pillarbox.db.sql.event_rows import parse_more_destinations
@@ -219,18 +221,12 @@ def newest_inbox_record_ages(connection: Connection) -> dict[str, float]:
     Event IDs start with a timestamp, so the newest record is found with a primary key lookup.
     """
     ages: dict[str, float] = {}
-    next_consumer = text("SELECT MIN(consumer) FROM pillarbox_inbox_event WHERE consumer > :name")
     newest = text(
         f"SELECT {clock.age(connection, 'applied_at')} FROM pillarbox_inbox_event WHERE consumer = :name"
         " AND applied_at IS NOT NULL ORDER BY event_id DESC LIMIT 1"
     )
 
-    name = ""
-    while len(ages) < _MAX_CONSUMERS:
-        name = connection.scalar(next_consumer, {"name": name})
-        if name is None:
-            break
-
+    for name in islice(iter_consumers(connection), _MAX_CONSUMERS):
         # The result is None if the consumer's records were pruned after the previous query.
         seconds = connection.scalar(newest, {"name": name})
         if seconds is not None:
