@@ -27,7 +27,7 @@ from pillarbox.ops.search.wiring import open_systems
 from pillarbox.ops.sql import audit
 from pillarbox.ops.sql.consumer_states import read_consumer_states
 from pillarbox.ops.sql.failure_groups import ConsumerMatches, search_consumers
-from pillarbox.ops.sql.systems import InboxAccess, Systems
+from pillarbox.ops.sql.systems import NO_BROKER, InboxAccess, Systems
 from pillarbox.ops.status.monitor import Status
 from pillarbox.ops.status.wiring import open_monitor
 from pillarbox.support.config import Config
@@ -175,7 +175,7 @@ class Sources:
 
     def trace_in_outbox(self, event_id: str) -> CachedQuery[Trace]:
         """Trace an event in the outbox only. This is shown while the full trace waits for a broker or an inbox."""
-        outbox_only = Systems((replace(self.systems.outboxes[0], broker=None),))
+        outbox_only = Systems((replace(self.systems.outboxes[0], broker=NO_BROKER),))
         return self._searches.get(event_id, partial(trace, outbox_only, event_id))
 
     def clear_cache(self) -> None:

@@ -18,23 +18,36 @@ BROKER: Final = gettext("broker")
 
 
 @dataclass(frozen=True, slots=True)
-class BrokerAccess:
-    """Read access to a broker.
+class Gap:
+    """A gap in a report: a database or broker that could not be checked.
 
-    Attributes:
-        open_reader: Opens a topic reader. None if the broker's adapter has none, as for RabbitMQ and Redis.
+    If `failed` is set, the query failed and `reason` is its error. Otherwise `reason` says why no check was possible.
     """
 
-    open_reader: Callable[[], AbstractContextManager[TopicReader]] | None
+    system: str
+    reason: str
+    failed: bool = False
+
+    @classmethod
+    def from_error(cls, system: str, error: PillarboxError) -> Gap:
+        return cls(system, f"[{error.code}] {error.message}", failed=True)
+
+
+NO_INBOX: Final = Gap(gettext("inbox"), gettext("no consumers found; specify their databases (--inbox URL)"))
+NO_BROKER: Final = Gap(BROKER, gettext("no broker is configured (--broker URL)"))
+NO_READER: Final = Gap(BROKER, gettext("Pillarbox cannot search this kind of broker"))  # such as RabbitMQ and Redis
+
+BrokerAccess = Callable[[], AbstractContextManager[TopicReader]] | Gap
+"""A function that opens a topic reader, or the reason why the broker cannot be read."""
 
 
 @dataclass(frozen=True, slots=True)
 class OutboxAccess:
-    """An outbox and its broker, if one is configured. The outbox deletes published events after `keep` seconds."""
+    """An outbox and its broker. The outbox deletes published events after `keep` seconds."""
 
     name: str
     transactions: Transactions
-    broker: BrokerAccess | None = None
+    broker: BrokerAccess = NO_BROKER
     keep: float = 7 * 86_400.0
 
 
@@ -67,25 +80,6 @@ class Systems:
         return name in self.consumers or not self.consumers
 
 
-@dataclass(frozen=True, slots=True)
-class Gap:
-    """A gap in a report: a database or broker that could not be checked.
-
-    If `failed` is set, the query failed and `reason` is its error. Otherwise `reason` says why no check was possible.
-    """
-
-    system: str
-    reason: str
-    failed: bool = False
-
-    @classmethod
-    def from_error(cls, system: str, error: PillarboxError) -> Gap:
-        return cls(system, f"[{error.code}] {error.message}", failed=True)
-
-
-NO_INBOX: Final = Gap(gettext("inbox"), gettext("no consumers found; specify their databases (--inbox URL)"))
-
-
 @contextmanager
 def record_failure(system: str, gaps: list[Gap]) -> Iterator[None]:
     """Catch a PillarboxError in the block and append it to `gaps`, so that the caller can check the other systems."""
@@ -104,9 +98,3 @@ def format_consumer_options(consumer: str, inbox: str | None) -> str:
         url = "URL" if MASK in inbox else inbox
         options += ["--inbox", url]
     return shell_quote(*options)
-
-
-def build_unreadable_broker_gap(broker: BrokerAccess | None) -> Gap:
-    if broker is None:
-        return Gap(BROKER, gettext("no broker is configured (--broker URL)"))
-    return Gap(BROKER, gettext("Pillarbox cannot search this kind of broker"))

@@ -37,16 +37,7 @@ from pillarbox.ops.search.reconcile.consumers import ConsumerRecords, ConsumerSc
 from pillarbox.ops.search.reconcile.sql.scratch import Observation, Route, ScratchStore
 from pillarbox.ops.search.reconcile.sql.user_query import stream_event_ids
 from pillarbox.ops.sql import inbox, parked_health
-from pillarbox.ops.sql.systems import (
-    BROKER,
-    NO_INBOX,
-    Gap,
-    InboxAccess,
-    OutboxAccess,
-    Systems,
-    build_unreadable_broker_gap,
-    record_failure,
-)
+from pillarbox.ops.sql.systems import BROKER, NO_INBOX, Gap, InboxAccess, OutboxAccess, Systems, record_failure
 
 _TIME_MARGIN: Final = timedelta(seconds=60)
 """Business rows precede their events and clocks differ, so other systems are read from this long before `since`."""
@@ -128,8 +119,7 @@ class Collector:
             size = max(_SAMPLE_SIZE // len(self._outboxes), 20)
             sample += outbox.transactions.read(partial(_read_sample, below=row_ids[outbox.name].stop, size=size))
 
-        reader_context = broker.open_reader() if broker and broker.open_reader else nullcontext()
-        with reader_context as reader:
+        with nullcontext(broker) if isinstance(broker, Gap) else broker() as reader:
             topic_of = partial(_find_topic, reader)
             for outbox in self._outboxes:
                 self._read_outbox(outbox, row_ids[outbox.name], topic_of)
@@ -226,7 +216,7 @@ class Collector:
 
     # The broker
 
-    def _read_topics(self, reader: TopicReader | None, sampled: set[Destination]) -> dict[str, TopicState]:
+    def _read_topics(self, reader: TopicReader | Gap, sampled: set[Destination]) -> dict[str, TopicState]:
         receipt_offsets = self._store.lowest_offsets()
         all_required = {*receipt_offsets, *self._scope.topics}
         required = {name for name in all_required if not is_task(name)}
@@ -236,8 +226,8 @@ class Collector:
             self.gaps.append(Gap("the brokers of tasks", "they cannot be searched; only @once shows what has run"))
         if sampled and not (required or event_destinations):  # The outbox has only tasks.
             return {}
-        if reader is None:
-            self.gaps.append(build_unreadable_broker_gap(self._outbox.broker))
+        if isinstance(reader, Gap):
+            self.gaps.append(reader)
             return {}
 
         topics = {}
@@ -489,8 +479,8 @@ class Collector:
         self._on_progress(self._rows_read)
 
 
-def _find_topic(reader: TopicReader | None, destination: Destination) -> str:
-    if reader is None or is_task(destination.name):
+def _find_topic(reader: TopicReader | Gap, destination: Destination) -> str:
+    if isinstance(reader, Gap) or is_task(destination.name):
         return destination.name
     return reader.topic_of(destination)
 
