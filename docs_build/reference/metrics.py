@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from typing import Any
 
 import yaml
@@ -10,7 +11,7 @@ from prometheus_client import Metric
 from docs_build.paths import ROOT
 from docs_build.reference.descriptions import require
 from docs_build.reference.markdown import code_list, prose, table
-from pillarbox.ops.sql.snapshot import Backlog
+from pillarbox.ops.sql.snapshot import Backlog, Diagnosis, Facts
 from pillarbox.ops.status.diagnose import runbooks
 from pillarbox.ops.telemetry import metrics
 from pillarbox.ops.telemetry.backlog import BacklogReading
@@ -32,7 +33,8 @@ class SampleMonitor:
         return [metrics.RelaySnapshot("", "", dict.fromkeys(metrics.RELAY_COUNTERS, 0), _health(metrics.RELAY_GAUGES))]
 
     def backlogs(self, *, wait: bool = True) -> dict[str, BacklogReading]:
-        return {"": BacklogReading(Backlog({}, {}, None, relays=0, unowned=0), age=0, duration=0, errors=0)}
+        facts = Facts(datetime.now(UTC), backlog=Backlog({}, None, relays=0, unowned=0))
+        return {"": BacklogReading(Diagnosis([], facts), age=0, duration=0, errors=0)}
 
 
 def generate() -> Iterator[str]:

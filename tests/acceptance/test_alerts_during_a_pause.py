@@ -25,7 +25,7 @@ def scrape(**url_by_job: str) -> str:
     lines = []
     for job, url in url_by_job.items():
         backlog = collect_backlog(Config(database=url, broker="database"))
-        readings = {"shop": BacklogReading(backlog, age=0.0, duration=0.0, errors=0, findings=backlog.findings)}
+        readings = {"shop": BacklogReading(backlog, age=0.0, duration=0.0, errors=0)}
         for metric in (*outbox_metrics(readings), *subscription_metrics(readings)):
             for sample in metric.samples:
                 labels = ",".join(f'{name}="{value}"' for name, value in (sample.labels | {"job": job}).items())

@@ -255,7 +255,7 @@ def test_the_operator_and_the_application_cannot_end_each_others_pause(service: 
 def test_the_lag_of_a_paused_consumer_causes_no_autoscaling(service: Service) -> None:
     def read_gauge(name: str) -> dict[str, float]:
         backlog = collect_backlog(Config(database=service.url, broker=str(service.harness.under_test.broker)))
-        metrics = subscription_metrics({"shop": BacklogReading(backlog, 0.0, 0.0, 0, [])})
+        metrics = subscription_metrics({"shop": BacklogReading(backlog, 0.0, 0.0, 0)})
         (gauge,) = [metric for metric in metrics if metric.name == f"pillarbox_subscription_{name}"]
         return {sample.labels["consumer"]: sample.value for sample in gauge.samples}
 

@@ -163,37 +163,22 @@ class RetentionFacts(NamedTuple):
 
 
 class Backlog(NamedTuple):
-    """The size of an outbox's backlog, as exported to the metrics.
+    """The size of an outbox's backlog.
 
     Attributes:
         states: The number of deliveries by state.
-        holds: The number of blocked keys and destinations, by mode (see `HoldFacts`).
         oldest_age: The age in seconds of the oldest delivery waiting to be published, or None if there is none.
         relays: The number of active relays.
         unowned: The number of partitions without an owner.
         estimated: The states whose counts are estimates.
-        broker_seconds: The part of the query's duration that was spent on the broker.
-        between_runs: See `Facts.is_between_runs`.
-        total: See `Facts.total_counts`.
-        paused: See `Facts.fully_paused`.
-        unread: The parts that could not be read, as in `Facts.read_errors`. Their numbers here mean nothing.
     """
 
     states: Mapping[str, int]
-    holds: Mapping[str, int]
     oldest_age: float | None
     relays: int
     unowned: int
     destinations: Sequence[DestinationBacklog] = ()
     estimated: frozenset[str] = frozenset()
-    findings: Sequence[Finding] = ()
-    consumers: Sequence[ConsumerFacts] = ()
-    broker_seconds: float = 0.0
-    between_runs: bool = False
-    has_outbox: bool = True
-    total: StateCounts = StateCounts()
-    paused: frozenset[str] = frozenset()
-    unread: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,6 +202,7 @@ class Facts:
         unconsumed: The destinations to which the broker certainly has no subscription.
         retired: The consumers and destinations that are left out because an operator has retired them.
         broker_problem: Why the broker's view of the consumers is missing or incomplete. Empty if it is complete.
+        broker_seconds: How long the query of the broker took.
         broker_schemes: The schemes in the consumers' heartbeats that belong to the configured kind of broker.
         known_destinations: The destinations that have accepted events. They are read only if a destination fails.
         unpruned_inboxes: For each inbox's database, a description of each consumer whose old records are not deleted.
@@ -367,3 +353,10 @@ class Facts:
         closed_at = self.closed_at(kind)
         incidents = (incident for incident in self.incidents if incident.kind == kind)
         return [incident for incident in incidents if closed_at is None or incident.reported_at > closed_at]
+
+
+class Diagnosis(NamedTuple):
+    """The findings, the most severe first, and the facts from which they were derived."""
+
+    findings: Sequence[Finding]
+    facts: Facts

@@ -287,15 +287,17 @@ def outbox_metrics(readings: Mapping[str, BacklogReading]) -> Iterator[Metric]:
 def subscription_metrics(readings: Mapping[str, BacklogReading]) -> Iterator[Metric]:
     gauges = {}
     for outbox, reading in readings.items():
-        if not reading.backlog:
+        if not reading.diagnosis:
             continue
 
-        for consumer in reading.backlog.consumers:
+        facts = reading.diagnosis.facts
+        paused = facts.fully_paused
+        for consumer in facts.all_consumers:
             gauges[outbox, consumer.name, consumer.source] = {
                 "instances": consumer.instances,
                 "lag_events": consumer.waiting,
                 "lag_seconds": consumer.lag,
-                "ready_events": 0 if consumer.name in reading.backlog.paused else consumer.ready,
+                "ready_events": 0 if consumer.name in paused else consumer.ready,
                 "retrying_events": consumer.counts.retrying,
                 "held_events": consumer.counts.held,
                 "dead_letters": consumer.counts.dead_letters,
@@ -324,19 +326,23 @@ def _outbox_values(reading: BacklogReading) -> Mapping[str, Mapping[str, float]]
     severities = {finding.cause: _SEVERITY_VALUES[finding.severity] for finding in reversed(reading.findings)}
     gauges: dict[str, Mapping[str, float]] = {"finding": severities, "finding_events": affected_events}
 
-    backlog = reading.backlog
+    if reading.diagnosis is None:
+        return gauges
+
+    facts = reading.diagnosis.facts
+    total = facts.total_counts
+    backlog = facts.backlog
+    gauges |= {"refresh_age_seconds": {"": reading.age}, "refresh_duration_seconds": {"": reading.duration}}
+    gauges["events"] = {state: count for state, count in total.by_state.items() if count is not None}
+    if total.waiting is not None:
+        gauges["oldest_waiting_seconds"] = {"": total.oldest_age or 0.0}
     if backlog is None:
         return gauges
 
-    gauges |= {"refresh_age_seconds": {"": reading.age}, "refresh_duration_seconds": {"": reading.duration}}
-    gauges["events"] = {state: count for state, count in backlog.total.by_state.items() if count is not None}
-    if backlog.total.waiting is not None:
-        gauges["oldest_waiting_seconds"] = {"": backlog.total.oldest_age or 0.0}
-    if not backlog.has_outbox or "backlog" in backlog.unread:
-        return gauges
-
-    if "holds" not in backlog.unread:
-        gauges["holds"] = dict.fromkeys(_HOLD_REASONS, 0) | dict(backlog.holds)
+    if "holds" not in facts.read_errors:
+        gauges["holds"] = holds = Counter(dict.fromkeys(_HOLD_REASONS, 0))
+        for group in facts.holds:
+            holds[group.mode] += group.keys
 
     return {
         **gauges,
@@ -349,7 +355,7 @@ def _outbox_values(reading: BacklogReading) -> Mapping[str, Mapping[str, float]]
         },
         "oldest_unsent_seconds": {"": backlog.oldest_age or 0.0},
         "relays": {"": backlog.relays},
-        "between_runs": {"": float(backlog.between_runs)},
+        "between_runs": {"": float(facts.is_between_runs())},
         "partitions_unowned": {"": backlog.unowned},
     }
 

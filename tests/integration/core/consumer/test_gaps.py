@@ -100,7 +100,7 @@ def inbox(database_url: str) -> Iterator[Engine]:
 
 def list_evidence(inbox: Engine) -> Mapping[str, list[str]]:
     """Return the evidence for each consumer, in the findings from which the alert's metric is made."""
-    findings = Monitor(inbox).backlog().findings
+    findings = Monitor(inbox).diagnose().findings
     return {item.subject: [*item.evidence] for item in findings if (item.cause, item.severity) == (CAUSE, "critical")}
 
 

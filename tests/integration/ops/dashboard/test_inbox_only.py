@@ -92,7 +92,7 @@ def test_the_dashboard_shows_and_audits_with_only_the_inbox(service: DashboardHa
 
 def test_the_metrics_satisfy_the_alerts_without_describing_an_outbox(service: DashboardHarness) -> None:
     cache = BacklogCache(partial(collect_backlog, Config(database=service.shop.database)))
-    wait_until(lambda: cache.latest().backlog is not None)
+    wait_until(lambda: cache.latest().diagnosis is not None)
     exporter = SimpleNamespace(snapshots=tuple, backlogs=lambda: {"stock": cache.latest()})
     values = {sample.name: sample.value for metric in RelayCollector(exporter).collect() for sample in metric.samples}
     assert (values["pillarbox_subscription_dead_letters"], values["pillarbox_outbox_refresh_errors_total"]) == (1, 0)

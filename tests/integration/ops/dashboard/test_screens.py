@@ -129,7 +129,7 @@ def test_graphs_mark_the_start_of_the_problem() -> None:
     minutes = [MinuteStats(now - timedelta(minutes=n), "orders", 0, 0.0, 600, 6 * (n == 30)) for n in range(11, 60)]
     finding = Finding("no-relay", "critical", "", "", [], since=now - timedelta(minutes=10))
     hour = overview.build_history(
-        Status([finding], {}, frozenset(), Facts(now, backlog=Backlog({}, {}, 600.0, 0, 0), stats=minutes))
+        Status([finding], {}, frozenset(), Facts(now, backlog=Backlog({}, 600.0, 0, 0), stats=minutes))
     )
 
     assert (hour.minutes, hour.sent.peak, hour.sent.value) == (60, 600, 49 * 600)

@@ -71,7 +71,7 @@ def let_an_hour_pass(dashboard: DashboardHarness) -> None:
 
 def scrape(dashboard: DashboardHarness) -> str:
     backlog = collect_backlog(Config(database=dashboard.shop.database, broker=dashboard.shop.broker))
-    readings = {"shop": BacklogReading(backlog, 0.0, 0.0, 0, backlog.findings)}
+    readings = {"shop": BacklogReading(backlog, 0.0, 0.0, 0)}
     exporter = SimpleNamespace(snapshots=tuple, backlogs=lambda: readings)
     return make_renderer(RelayCollector(exporter))("text/plain")[0].decode()
 

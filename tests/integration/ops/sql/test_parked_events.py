@@ -203,8 +203,9 @@ def test_an_event_is_held_only_behind_a_failed_event(stock: Stock) -> None:
 def test_the_totals_include_a_consumer_that_has_no_heartbeat(stock: Stock) -> None:
     stock.park("failed", DEAD)
     stock.run("DELETE FROM pillarbox_inbox_consumer")
-    backlog = Monitor(stock.outbox.engine).backlog()
-    assert (backlog.total.dead_letters, [consumer.counts.dead_letters for consumer in backlog.consumers]) == (1, [1])
+    facts = Monitor(stock.outbox.engine).diagnose().facts
+    assert facts.total_counts.dead_letters == 1
+    assert [consumer.counts.dead_letters for consumer in facts.all_consumers] == [1]
 
 
 def test_an_effect_in_doubt_must_be_resolved_before_its_dead_letter_is_replayed(stock: Stock) -> None:
@@ -220,7 +221,7 @@ def test_a_long_retry_is_lag_but_only_overdue_events_mean_that_the_consumer_is_b
     stock.park("e1", RETRY)
     stock.run(f"UPDATE pillarbox_inbox_parked SET parked_at = {LONG_AGO}")
     assert stock.severities() == {"consumer-retries": "warning"}
-    assert (Monitor(stock.outbox.engine).backlog().consumers[0].lag or 0) > 86_400
+    assert (Monitor(stock.outbox.engine).diagnose().facts.all_consumers[0].lag or 0) > 86_400
     stock.run(f"UPDATE pillarbox_inbox_hold SET due_at = {LONG_AGO}")
     assert stock.severities()["consumer-behind"] == "critical"
 

@@ -12,7 +12,7 @@ import pytest
 
 from pillarbox.db.sql.backlog import DestinationBacklog
 from pillarbox.errors import ConfigError, ListenError
-from pillarbox.ops.sql.snapshot import Backlog, Facts, HoldFacts
+from pillarbox.ops.sql.snapshot import Backlog, Diagnosis, Facts, HoldFacts
 from pillarbox.ops.status.diagnose.events import check_held_keys
 from pillarbox.ops.telemetry import server
 from pillarbox.ops.telemetry.backlog import BacklogReading
@@ -82,12 +82,13 @@ def test_the_probes_show_an_outages_cause_but_not_its_error(relays: FakeRelays, 
 
 def test_no_endpoint_names_an_ordering_key(relays: FakeRelays, address: ListenAddress) -> None:
     now = datetime.now(UTC)
-    backlog = Backlog({"HELD": 1}, {}, None, 1, 0, destinations=[DestinationBacklog("orders", 1, 1.0, 1)])
+    backlog = Backlog({"HELD": 1}, None, 1, 0, destinations=[DestinationBacklog("orders", 1, 1.0, 1)])
     hold = HoldFacts("dead", "orders", keys=1, since=now, reason="too large", key="ann@example.org")
-    findings = list(check_held_keys(Facts(now, backlog=backlog, holds=[hold])))
+    facts = Facts(now, backlog=backlog, holds=[hold])
+    findings = list(check_held_keys(facts))
     assert "ann@example.org" in findings[0].title
     relays.health = Health(True, True, details={"moved_seconds_ago": 0.1})
-    relays.readings = {"default": BacklogReading(backlog, 0.0, 0.0, 0, findings=findings)}
+    relays.readings = {"default": BacklogReading(Diagnosis(findings, facts), 0.0, 0.0, 0)}
 
     (finding,) = json.loads(get(address, "/ready")[1])["findings"]
 

@@ -35,7 +35,7 @@ def relay(
 
 def facts(*relays: RelayFacts, oldest_age: float | None = 30, crashes: int = 0, **more: object) -> Facts:
     partition = PartitionFacts(0, "a", ago(-30), crashes, 9, 5, None if oldest_age is None else ago(oldest_age), True)
-    backlog = Backlog({"READY": 0 if oldest_age is None else 3}, {}, oldest_age, len(relays), 0)
+    backlog = Backlog({"READY": 0 if oldest_age is None else 3}, oldest_age, len(relays), 0)
     return Facts(NOW, backlog=backlog, relays=relays, partitions=[partition], **more)
 
 

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
+from datetime import UTC, datetime
 
 import pytest
 import yaml
@@ -10,7 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from pillarbox.core.relay import RelayStats
 from pillarbox.errors import DatabaseUnavailableError
-from pillarbox.ops.sql.snapshot import Backlog
+from pillarbox.ops.sql.snapshot import Backlog, Diagnosis, Facts, HoldFacts
 from pillarbox.ops.telemetry.backlog import BacklogCache, BacklogReading
 from pillarbox.ops.telemetry.metrics import (
     NON_COUNTER_STATS,
@@ -26,6 +27,8 @@ from tests.support.paths import ROOT
 from tests.support.threads import NewThreads
 
 HEALTHY = Health(True, True, (), {"broker_reachable": True, "partitions_owned": 4, "moved_seconds_ago": 0.1})
+NOW = datetime.now(UTC)
+EMPTY = Diagnosis([], Facts(NOW, backlog=Backlog({}, None, relays=1, unowned=0)))
 
 
 class FakeRelays:
@@ -58,8 +61,10 @@ def test_counters_and_gauges_are_labeled_with_the_outbox() -> None:
 
 
 def test_backlog_metrics_include_empty_states_and_reasons() -> None:
-    backlog = Backlog({"READY": 3, "DEAD": 1}, {"backoff": 2}, 1.5, relays=2, unowned=0)
-    samples = values(shop=BacklogReading(backlog, age=0.5, duration=0.01, errors=0))
+    backlog = Backlog({"READY": 3, "DEAD": 1}, 1.5, relays=2, unowned=0)
+    holds = [HoldFacts("backoff", name, 1, NOW, "too large", None) for name in ("orders", "users")]
+    diagnosis = Diagnosis([], Facts(NOW, backlog=backlog, holds=holds))
+    samples = values(shop=BacklogReading(diagnosis, age=0.5, duration=0.01, errors=0))
     assert samples["pillarbox_outbox_unsent_deliveries", "shop", "PENDING"] == 3
     assert samples["pillarbox_outbox_unsent_deliveries", "shop", "HELD"] == 0
     assert samples["pillarbox_outbox_holds", "shop", "backoff"] == 2
@@ -89,15 +94,12 @@ def test_the_alerts_ask_for_metrics_that_exist() -> None:
 
 
 def test_every_metric_that_is_exported_is_a_documented_one() -> None:
-    backlog = Backlog({}, {}, None, relays=0, unowned=0)
     everything = RelaySnapshot("shop", "r1", dict.fromkeys(RELAY_COUNTERS, 1), HEALTHY)
-    samples = {key[0] for key in values(everything, shop=BacklogReading(backlog, 0, 0, 0))}
+    samples = {key[0] for key in values(everything, shop=BacklogReading(EMPTY, 0, 0, 0))}
     assert {name for name in samples if name.startswith("pillarbox")} <= set(metric_names())
 
 
 # Backlog cache----------------------------------------------------------------------------------------------------
-
-EMPTY = Backlog({}, {}, None, relays=1, unowned=0)
 
 
 def refresh(cache: BacklogCache) -> None:
@@ -115,12 +117,12 @@ def first_reading(cache: BacklogCache) -> BacklogReading:
 def test_consecutive_scrapes_run_one_query() -> None:
     queries: list[int] = []
 
-    def query() -> Backlog:
+    def query() -> Diagnosis:
         queries.append(1)
         return EMPTY
 
     cache = BacklogCache(query, clock=FakeClock(), first_query_timeout=10)
-    assert [cache.latest().backlog, cache.latest().backlog] == [EMPTY, EMPTY]
+    assert [cache.latest().diagnosis, cache.latest().diagnosis] == [EMPTY, EMPTY]
     assert len(queries) == 1
 
 
@@ -128,7 +130,7 @@ def test_slow_query_is_repeated_less_often() -> None:
     clock = FakeClock()
     queries: list[float] = []
 
-    def query() -> Backlog:
+    def query() -> Diagnosis:
         queries.append(clock.monotonic())
         clock.advance(3)
         return EMPTY
@@ -146,7 +148,7 @@ def test_slow_refresh_does_not_freeze_the_metrics(seconds: int) -> None:
     clock = FakeClock()
     queries: list[float] = []
 
-    def query() -> Backlog:
+    def query() -> Diagnosis:
         queries.append(clock.monotonic())
         clock.advance(seconds if len(queries) == 1 else 0)
         return EMPTY
@@ -162,7 +164,7 @@ def test_slow_refresh_does_not_freeze_the_metrics(seconds: int) -> None:
 def test_timed_out_query_does_not_delay_detecting_the_end_of_an_outage() -> None:
     clock = FakeClock()
 
-    def query() -> Backlog:
+    def query() -> Diagnosis:
         if clock.monotonic():
             return EMPTY
         clock.advance(8)
@@ -172,12 +174,12 @@ def test_timed_out_query_does_not_delay_detecting_the_end_of_an_outage() -> None
     refresh(cache)
     clock.advance(15)
     refresh(cache)
-    assert cache.latest().backlog == EMPTY
+    assert cache.latest().diagnosis == EMPTY
 
 
 def test_unavailable_database_counts_as_a_refresh_error() -> None:
-    def query() -> Backlog:
+    def query() -> Diagnosis:
         raise DatabaseUnavailableError("away")
 
     reading = first_reading(BacklogCache(query, clock=FakeClock(), first_query_timeout=10))
-    assert (reading.backlog, reading.errors) == (None, 1)
+    assert (reading.diagnosis, reading.errors) == (None, 1)
