@@ -66,5 +66,5 @@ def check_event_lifecycle(outbox: SqlOutbox) -> None:
     outbox.advance_time(2)
     assert relay.store.move_due(relay.leases, 10)
     with outbox.engine.begin() as connection:
-        assert count_deliveries(connection).counts == {"PENDING": 2, "PROCESSING": 0, "RETRY": 0, "DEAD": 0, "SENT": 4}
+        assert count_deliveries(connection) == {"PENDING": 2, "PROCESSING": 0, "RETRY": 0, "DEAD": 0, "SENT": 4}
     assert relay.settle(sent=relay.read()) == SettleResult(2, 0)

@@ -199,7 +199,7 @@ class _Run:
     def count_results(self) -> Tally:
         with _connect_for_reading(self._environment.shop) as connection:
             orders = list(connection.scalars(select(PlacedOrder.event_id)))
-            events = sum(count_deliveries(connection).counts.values())
+            events = sum(count_deliveries(connection).values())
         with _connect_for_reading(self._environment.stock) as connection:
             applied = list(connection.scalars(select(StockReservation.event_id)))
         deliveries = self._count_visits("stock", "consumer.received")
@@ -238,7 +238,7 @@ class _Run:
             with _connect_for_reading(self._environment.shop) as connection:
                 orders = connection.scalar(select(func.count()).select_from(PlacedOrder)) or 0
                 if self._strategy == "outbox":
-                    counts = count_deliveries(connection).counts
+                    counts = count_deliveries(connection)
                     sent = counts.get("SENT", 0)
                     waiting = sum(counts.values()) - sent - counts.get("DEAD", 0)
 

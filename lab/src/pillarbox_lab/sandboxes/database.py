@@ -108,7 +108,7 @@ class DatabaseSandbox:
 
     def count_pending(self) -> int:
         """Count the deliveries (one per event and destination) that are neither sent nor dead-lettered."""
-        counts = self._read(lambda shop, _: count_deliveries(shop).counts)
+        counts = self._read(lambda shop, _: count_deliveries(shop))
         return sum(count for state, count in counts.items() if state not in ("SENT", "DEAD"))
 
     def count_applied(self, consumer: str, event_ids: Collection[str]) -> int:

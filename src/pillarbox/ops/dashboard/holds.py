@@ -19,12 +19,9 @@ class HeldPage(NamedTuple):
     total: int
 
 
-def list_holds(
-    connection: Connection, *, destination: str | None, limit: int, key: str | None = None, offset: int = 0
-) -> HeldPage:
-    """Return a page of the relay's holds, optionally only those of a destination or those that block a key."""
-    page = holds.read_holds(connection, destination, limit, key, offset)
-    return HeldPage(page, holds.count_holds(connection, destination, key))
+def list_holds(connection: Connection, *, limit: int, key: str | None = None, offset: int = 0) -> HeldPage:
+    """Return a page of the relay's holds, optionally only those that block a key."""
+    return HeldPage(holds.read_holds(connection, limit, key, offset), holds.count_holds(connection, key))
 
 
 def list_consumer_holds(connection: Connection, limit: int, offset: int = 0) -> list[HeldPage]:

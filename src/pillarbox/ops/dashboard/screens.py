@@ -118,7 +118,7 @@ def waiting(sources: Sources, query: Fields) -> Context:
         raise HttpError(400, BAD_REQUEST)
 
     offset = int(query["offset"] or 0)
-    list_holds = partial(holds.list_holds, destination=None, limit=holds.PAGE_SIZE, key=key, offset=offset)
+    list_holds = partial(holds.list_holds, limit=holds.PAGE_SIZE, key=key, offset=offset)
     no_holds = holds.HeldPage([], 0)
     if key is None:
         held = sources.outbox(f"held {offset}", list_holds, no_holds)

@@ -58,7 +58,7 @@ def preview(database: Transactions, retention: RetentionConfig, waits: Waits | N
     for state in scope.expiring_states:
         prunable[state] = _sum_pages(database, partial(_count_dead_page, state=state, scope=scope))
 
-    counts = database.read(count_deliveries).counts
+    counts = database.read(count_deliveries)
     ages = database.read(read_oldest_ages)
     states = {state: StateCount(count, ages.get(state), prunable.get(state, 0)) for state, count in counts.items()}
     batches = sum(-(-count // retention.batch) for count in prunable.values())  # The division rounds up.

@@ -8,7 +8,7 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import ColumnElement, Connection, and_, func, or_, select
+from sqlalchemy import ColumnElement, Connection, and_, func, or_, select, true
 
 from pillarbox.core.relay.sql.repair.failures import PAGE_SIZE, FailureRow
 from pillarbox.core.relay.store import EVERY_KEY, OrderingKey
@@ -43,10 +43,8 @@ class HeldKey(NamedTuple):
     consumer: str | None = None
 
 
-def read_holds(
-    connection: Connection, destination: str | None, limit: int, key: str | None = None, offset: int = 0
-) -> list[HeldKey]:
-    """Return the holds, optionally only those of a destination or those that block a key.
+def read_holds(connection: Connection, limit: int, key: str | None = None, offset: int = 0) -> list[HeldKey]:
+    """Return the holds, optionally only those that block a key.
 
     Those with events behind their head come first, and then the oldest.
     """
@@ -55,7 +53,7 @@ def read_holds(
     query = (
         select(*_hold, outbox_event.c.event_id, outbox_event.c.event_key)
         .select_from(outbox_hold.outerjoin(outbox_event, outbox_event.c.id == _hold.head_id))
-        .where(*_filter_conditions(connection, destination, key))
+        .where(_blocks_key(connection, key))
         .order_by(behind.limit(1).scalar_subquery().is_(None), _hold.since, *_PRIMARY_KEY)
         .offset(offset)
         .limit(limit)
@@ -63,31 +61,25 @@ def read_holds(
     return [_to_held_key(row, _count_waiting(connection, row)) for row in connection.execute(query).all()]
 
 
-def count_holds(connection: Connection, destination: str | None, key: str | None = None) -> int:
+def count_holds(connection: Connection, key: str | None = None) -> int:
     """Count the holds that `read_holds` would return without a limit."""
-    query = select(func.count()).select_from(outbox_hold).where(*_filter_conditions(connection, destination, key))
+    query = select(func.count()).select_from(outbox_hold).where(_blocks_key(connection, key))
     return int(connection.execute(query).scalar_one())
 
 
-def _filter_conditions(connection: Connection, destination: str | None, key: str | None) -> list[ColumnElement[bool]]:
-    conditions = []
-    if destination is not None:
-        conditions.append(_hold.destination == destination)
-    if key is not None:
-        conditions.append(_matches_key(connection, key, EVERY_KEY))
-    return conditions
-
-
-def _matches_key(connection: Connection, key: str, *other_hashes: int) -> ColumnElement[bool]:
+def _blocks_key(connection: Connection, key: str | None) -> ColumnElement[bool]:
     """Match the key's two hashes: the normal one, and the one for events that were added with `ordered=False`.
 
-    Holds with one of `other_hashes` also match if they are in the partition of either hash.
+    The holds of whole destinations also match if they are in the partition of either hash. Without a key, all do.
     """
+    if key is None:
+        return true()
+
     partitions = read_partition_count(connection)
     conditions = []
     for key_hash in (hash_of(key), hash_of(key) | UNORDERED):
         in_partition = _hold.partition_no == partition_of(key_hash, partitions)
-        conditions.append(and_(in_partition, _hold.key_hash.in_((key_hash, *other_hashes))))
+        conditions.append(and_(in_partition, _hold.key_hash.in_((key_hash, EVERY_KEY))))
     return or_(*conditions)
 
 

@@ -92,7 +92,7 @@ def test_only_in_flight_events_under_a_valid_lease_are_processing(database_url: 
         def statuses() -> list[str]:
             with engine.connect() as connection:
                 states = [str(row["status"]) for row in rows(engine)]
-                counts = count_deliveries(connection).counts
+                counts = count_deliveries(connection)
             assert (states.count("PROCESSING"), states.count("PENDING")) == (counts["PROCESSING"], counts["PENDING"])
             return states
 

@@ -241,7 +241,7 @@ def test_each_outbox_is_claimed_counted_archived_and_pruned_separately(engine: E
         assert connection.scalar(text("SELECT COUNT(*) FROM pillarbox_shop_archive_delivery")) == 2
         assert connection.scalars(text("SELECT destination_no FROM pillarbox_billing_ready")).all() == [0]
     with shop_engine.connect() as connection:
-        assert count_deliveries(connection).counts["SENT"] == 1
+        assert count_deliveries(connection)["SENT"] == 1
     assert not inspect(engine).has_table("pillarbox_archive")
     assert not inspect(engine).has_table("pillarbox_billing_archive")
 

@@ -319,7 +319,7 @@ def test_misplaced_rows_are_counted_on_servers_without_check_constraints(engine:
     insert_ready_event(engine, "right")
     execute(engine, INSERT_READY_IN_PARTITION.format(partition_no=23, key_hash=23))
     with engine.connect() as connection:
-        counts = count_deliveries(connection).counts
+        counts = count_deliveries(connection)
     assert (counts["PENDING"], counts["MISPLACED"]) == (1, 1)
 
 

@@ -116,7 +116,7 @@ def test_held_event_shows_its_head_and_is_unblocked_when_the_head_is_requeued(
     assert [delivery.state for delivery in result.facts.outbox.neighbors] == ["DEAD", "HELD"]
     assert result.facts.outbox.content.payload == behind.message.payload
     with outbox.engine.connect() as connection:
-        pages = [holds.list_holds(connection, destination=None, limit=9, key=key) for key in ("a b", "other")]
+        pages = [holds.list_holds(connection, limit=9, key=key) for key in ("a b", "other")]
     assert [(len(page.keys), page.total) for page in pages] == [(1, 1), (0, 0)]
     outbox.run("DELETE FROM pillarbox_parked WHERE state = 'DEAD'")
     assert requeue.requeue(transactions, requeue.find_orphans(transactions), **AUDIT).requeued == 1
