@@ -102,6 +102,11 @@ def without_errors(outcomes: Mapping[str, T | PillarboxError]) -> dict[str, T]:
     return {name: outcome for name, outcome in outcomes.items() if not isinstance(outcome, PillarboxError)}
 
 
+def map_results(outcomes: Mapping[str, P | PillarboxError], convert: Callable[[P], T]) -> dict[str, T | PillarboxError]:
+    """Convert each outbox's result, and keep the errors."""
+    return {name: each if isinstance(each, PillarboxError) else convert(each) for name, each in outcomes.items()}
+
+
 def confirm_once(
     context: CommandContext, counts: Mapping[str, int | PillarboxError], question: str, usage_error: str
 ) -> None:
@@ -120,19 +125,11 @@ def confirm_once(
 
 def apply_plans(plans: Mapping[str, P | PillarboxError], apply: Callable[[P], Result]) -> Result:
     """Finish a command that has two steps: call `apply` with each result of `map_outboxes`, and combine the results."""
-    ready = without_errors(plans)
-    results: Mapping[str, Result | PillarboxError]
-    is_single_outbox = len(plans) == 1
-    if is_single_outbox:
-        # The error of a single outbox is raised, not collected.
-        results = {name: apply(plan) for name, plan in ready.items()}
-    else:
-        results = map_concurrently(apply, ready)
+    if len(plans) == 1:  # The error of a single outbox is raised, not collected.
+        return combine(map_results(plans, apply))
 
-    outcomes: dict[str, Result | PillarboxError] = {}
-    for name, plan in plans.items():
-        outcomes[name] = plan if isinstance(plan, PillarboxError) else results[name]
-    return combine(outcomes)
+    results = map_concurrently(apply, without_errors(plans))
+    return combine({name: plan if isinstance(plan, PillarboxError) else results[name] for name, plan in plans.items()})
 
 
 def combine(outcomes: Mapping[str, Result | PillarboxError]) -> Result:

@@ -12,9 +12,8 @@ import typer
 from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, command
 from pillarbox.cli.exit_codes import ExitCode, error_to_json, exit_code
 from pillarbox.cli.options import option, positive_seconds
-from pillarbox.cli.outboxes import combine, map_outboxes, without_errors
+from pillarbox.cli.outboxes import combine, map_outboxes, map_results, without_errors
 from pillarbox.cli.output import console, wrap
-from pillarbox.errors import PillarboxError
 from pillarbox.support.text.commands import adapt_commands
 from pillarbox.support.text.masking import printable
 
@@ -96,13 +95,7 @@ def doctor(
     reports = map_outboxes(outboxes, lambda config: examine(config, options))
 
     show_all = show_all or bool(only)
-    results: dict[str, Result | PillarboxError] = {}
-    for name, outcome in reports.items():
-        if isinstance(outcome, PillarboxError):
-            results[name] = outcome
-        else:
-            results[name] = _to_result(outcome, show_all)
-
+    results = map_results(reports, lambda report: _to_result(report, show_all))
     if len(outboxes) > 1:
         return combine(results)
 

@@ -14,7 +14,8 @@ from pillarbox.cli.command import CommandContext, Result, command, group
 from pillarbox.cli.options import By, Limit, Reason, option
 from pillarbox.cli.outboxes import combine, map_outboxes
 from pillarbox.cli.output import table
-from pillarbox.errors import EffectNotFoundError, PillarboxError
+from pillarbox.errors import EffectNotFoundError
+from pillarbox.support.process.concurrency import require_all
 from pillarbox.support.text.commands import adapt_commands, quote_arguments, shell_quote
 
 if TYPE_CHECKING:
@@ -172,13 +173,7 @@ def _find_inbox(context: CommandContext, effect_id: str) -> Config:
         with context.open_inbox(config) as engine:
             return Transactions(engine).read(lambda connection: read_effect_details(connection, effect_id)) is not None
 
-    names = []
-    for name, outcome in map_outboxes(inboxes, has_effect).items():
-        if isinstance(outcome, PillarboxError):
-            raise outcome
-        if outcome:
-            names.append(name)
-
+    names = [name for name, is_found in require_all(map_outboxes(inboxes, has_effect)).items() if is_found]
     if not names:
         raise EffectNotFoundError(f"There is no effect {effect_id!r}.")
     if len(names) > 1:

@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 
 from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, command
 from pillarbox.cli.options import LOG_OPTIONS, By, Inboxes, option, positive_seconds
-from pillarbox.errors import PillarboxError
-from pillarbox.support.process.concurrency import map_concurrently
+from pillarbox.support.process.concurrency import map_concurrently, require_all
 from pillarbox.support.text.logs import get_logger
 
 if TYPE_CHECKING:
@@ -97,9 +96,7 @@ def metrics(
     outboxes = context.settings_by_outbox()
     queries = {name: partial(collect_backlog, settings, inbox or ()) for name, settings in outboxes.items()}
     # Run each query once now, so that a permanent error, such as a wrong setting, stops the command.
-    for outcome in map_concurrently(lambda query: query(), queries).values():
-        if isinstance(outcome, PillarboxError):
-            raise outcome
+    require_all(map_concurrently(lambda query: query(), queries))
 
     exporter = _Exporter({name: BacklogCache(query) for name, query in queries.items()})
     with serve(ListenAddress.parse(http), monitoring_routes(exporter)):

@@ -15,12 +15,11 @@ from typing import Final
 from sqlalchemy import Engine
 
 from pillarbox.brokers.registry import find_adapter
-from pillarbox.errors import PillarboxError
 from pillarbox.events.destination import is_task
 from pillarbox.ops.sql.consumer_health import ConsumerFacts, combine
 from pillarbox.ops.sql.snapshot import Facts
 from pillarbox.ops.status.readers import InboxReader
-from pillarbox.support.process.concurrency import map_concurrently
+from pillarbox.support.process.concurrency import map_concurrently, require_all
 
 CACHE_SECONDS: Final = 10.0
 
@@ -61,11 +60,7 @@ def select_inboxes(facts: Facts, engines: Mapping[str, Engine]) -> tuple[list[In
 
     selected = []
     unread = []
-    for name, outcome in map_concurrently(_ConsumerList.read, lists).items():
-        if isinstance(outcome, PillarboxError):
-            raise outcome
-
-        candidates, reader = outcome
+    for name, (candidates, reader) in require_all(map_concurrently(_ConsumerList.read, lists)).items():
         consumers = {candidate.name for candidate in candidates if _is_further_consumer(candidate, facts)}
         if consumers:
             selected.append(InboxReader(engines[name], name, optional=True, only_consumers=consumers))

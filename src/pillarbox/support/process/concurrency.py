@@ -51,3 +51,13 @@ def map_concurrently(work: Callable[[A], T], arguments: Mapping[str, A]) -> dict
         raise unexpected[0]
 
     return {name: outcomes[name] for name in arguments}
+
+
+def require_all(outcomes: Mapping[str, T | PillarboxError]) -> dict[str, T]:
+    """Return the results of `map_concurrently`, or raise the first of its errors."""
+    results = {}
+    for name, outcome in outcomes.items():
+        if isinstance(outcome, PillarboxError):
+            raise outcome
+        results[name] = outcome
+    return results
