@@ -41,8 +41,8 @@ def list_effects(
 
     Responses and error messages are omitted, because they may contain personal data.
     """
-    from pillarbox.db.connections.transactions import Transactions
     from pillarbox.ops.repair.effects import in_doubt
+    from pillarbox.wiring.databases import open_tables
 
     inboxes = _select_inboxes(context)
 
@@ -50,8 +50,8 @@ def list_effects(
         if len(inboxes) > 1 and _has_only_outbox(config):
             return Result({"effects": []}, lambda: "This database has only an outbox.", empty=True)
 
-        with context.open_inbox(config) as engine:
-            effects = Transactions(engine).read(
+        with open_tables(config, "inbox") as inbox:
+            effects = inbox.read(
                 lambda connection: in_doubt(connection, consumer=consumer, older_than=older_than, limit=limit)
             )
 
@@ -70,11 +70,11 @@ def list_effects(
 @command("database", "outbox")
 def show_effect(context: CommandContext, effect_id: EffectId) -> Result:
     """Show an effect's last error, response and resolutions."""
-    from pillarbox.db.connections.transactions import Transactions
     from pillarbox.ops.repair.effects import read_details
+    from pillarbox.wiring.databases import open_tables
 
-    with context.open_inbox(_find_inbox(context, effect_id)) as engine:
-        details = Transactions(engine).read(lambda connection: read_details(connection, effect_id))
+    with open_tables(_find_inbox(context, effect_id), "inbox") as inbox:
+        details = inbox.read(lambda connection: read_details(connection, effect_id))
 
     data = details._asdict() | {
         "effect": details.effect._asdict(),
@@ -114,8 +114,8 @@ def resolve_effect(
     if sum(outcomes_given) != 1:
         raise typer.BadParameter("specify exactly one of --done JSON, --not-done and --refused")
 
-    from pillarbox.db.connections.transactions import Transactions
     from pillarbox.ops.repair.effects import Decision, resolve
+    from pillarbox.wiring.databases import open_tables
 
     if done is not None:
         decision = Decision("done", by=by, reason=reason, answer=done)
@@ -124,10 +124,8 @@ def resolve_effect(
     else:
         decision = Decision("not_done", by=by, reason=reason)
 
-    with context.open_inbox(_find_inbox(context, effect_id)) as engine:
-        previous = Transactions(engine).write(
-            lambda connection: resolve(connection, effect_id, decision, started=force)
-        )
+    with open_tables(_find_inbox(context, effect_id), "inbox") as inbox:
+        previous = inbox.write(lambda connection: resolve(connection, effect_id, decision, started=force))
 
     data = {
         "resolved": effect_id,
@@ -160,8 +158,8 @@ def _find_inbox(context: CommandContext, effect_id: str) -> Config:
 
     Two tenants that have received the same event have the same effect ID, but their calls can have different outcomes.
     """
-    from pillarbox.db.connections.transactions import Transactions
     from pillarbox.effects.sql.records import read_effect_details
+    from pillarbox.wiring.databases import open_tables
 
     inboxes = _select_inboxes(context)
     if len(inboxes) == 1:
@@ -170,8 +168,8 @@ def _find_inbox(context: CommandContext, effect_id: str) -> Config:
     def has_effect(config: Config) -> bool:
         if _has_only_outbox(config):
             return False
-        with context.open_inbox(config) as engine:
-            return Transactions(engine).read(lambda connection: read_effect_details(connection, effect_id)) is not None
+        with open_tables(config, "inbox") as inbox:
+            return inbox.read(lambda connection: read_effect_details(connection, effect_id)) is not None
 
     names = [name for name, is_found in require_all(map_outboxes(inboxes, has_effect)).items() if is_found]
     if not names:
