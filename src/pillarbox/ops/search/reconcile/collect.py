@@ -76,6 +76,7 @@ class Scope:
     outboxes: tuple[str, ...] = ()
 
 
+@dataclass
 class Collector:
     """Reads all systems once. An error from an outbox is raised. Anything else that cannot be checked is a `Gap`.
 
@@ -90,53 +91,46 @@ class Collector:
         unknown_consumers: The consumers that the user named, but that are in no inbox.
     """
 
-    def __init__(
-        self,
-        systems: Systems,
-        outboxes: Sequence[OutboxAccess],
-        scope: Scope,
-        store: ScratchStore,
-        since: datetime,
-        on_progress: Callable[[int], None],
-    ) -> None:
-        self.gaps = list(systems.unavailable)
+    systems: Systems
+    outboxes: Sequence[OutboxAccess]
+    scope: Scope
+    store: ScratchStore
+    since: datetime
+    on_progress: Callable[[int], None]
+
+    def __post_init__(self) -> None:
+        self.gaps = list(self.systems.unavailable)
         self.unchecked: list[Gap] = []
         self.unknown_consumers: list[str] = []
-        self._systems = systems
-        self._outboxes = outboxes
-        self._outbox = outboxes[0]  # Its clock and its broker apply to all outboxes.
-        self._scope = scope
-        self._store = store
-        self._since = since
-        self._on_progress = on_progress
+        self._outbox = self.outboxes[0]  # Its clock and its broker apply to all outboxes.
         self._rows_read = 0
 
     def collect(self, row_ids: Mapping[str, range], started_at: float) -> Expectations:
         """Store the events with these row IDs and the contents of the other systems. `started_at` is a Unix time."""
         broker = self._outbox.broker
         sample: list[EventRow] = []
-        for outbox in self._outboxes:
-            size = max(_SAMPLE_SIZE // len(self._outboxes), 20)
+        for outbox in self.outboxes:
+            size = max(_SAMPLE_SIZE // len(self.outboxes), 20)
             sample += outbox.transactions.read(partial(_read_sample, below=row_ids[outbox.name].stop, size=size))
 
         with nullcontext(broker) if isinstance(broker, Gap) else broker() as reader:
             topic_of = partial(_find_topic, reader)
-            for outbox in self._outboxes:
+            for outbox in self.outboxes:
                 self._read_outbox(outbox, row_ids[outbox.name], topic_of)
 
             business_was_read = self._read_business_rows()
             topics = self._read_topics(reader, {destination for event in sample for destination in event.destinations})
 
         records = self._read_inboxes([event.event_id for event in sample])
-        self._store.replace_task_ids()
+        self.store.replace_task_ids()
         consumers = self._decide_expected_events(records)
-        business_matches = self._store.matching_routes("business") if business_was_read else []
+        business_matches = self.store.matching_routes("business") if business_was_read else []
         if business_was_read and not business_matches:
             self.gaps.append(Gap("business", "the query returns no event from this period"))
 
         return Expectations(
-            in_flight_after=started_at - self._scope.grace,
-            pruned_before=max(outbox.transactions.read(self._read_pruned_before) for outbox in self._outboxes),
+            in_flight_after=started_at - self.scope.grace,
+            pruned_before=max(outbox.transactions.read(self._read_pruned_before) for outbox in self.outboxes),
             topics=topics,
             consumers=consumers,
             business_types={(match.route.event_type, match.route.routing_key) for match in business_matches},
@@ -150,8 +144,8 @@ class Collector:
 
     def _read_outbox(self, outbox: OutboxAccess, row_ids: range, topic_of: Callable[[Destination], str]) -> None:
         def read_window(connection: Connection, window: range) -> list[Observation]:
-            rows = events.search_window(connection, EventFilter(since=self._since), window, len(window), ascending=True)
-            self._store.save_task_ids(events.read_task_ids(connection, rows))
+            rows = events.search_window(connection, EventFilter(since=self.since), window, len(window), ascending=True)
+            self.store.save_task_ids(events.read_task_ids(connection, rows))
             deliveries = read_deliveries(connection, rows)
             return [_observe_delivery(delivery, topic_of(delivery.destination)) for delivery in deliveries]
 
@@ -178,15 +172,15 @@ class Collector:
         return max(pruned_until, clock.read(connection).timestamp() - self._outbox.keep)
 
     def _read_business_rows(self) -> bool:
-        if self._scope.business is None:
+        if self.scope.business is None:
             self.gaps.append(Gap("business", "no query was given (--business SQL)"))
             return False
 
         with record_failure("business", self.gaps):
-            for outbox in self._outboxes:
+            for outbox in self.outboxes:
                 self._run_user_query(
                     outbox.transactions,
-                    self._scope.business,
+                    self.scope.business,
                     system="business",
                     name="",
                     source=f"business {outbox.name}",
@@ -197,7 +191,7 @@ class Collector:
 
     def _run_user_query(self, transactions: Transactions, sql: str, system: str, name: str, source: str) -> None:
         """Store the rows of a user's query. Such a query cannot be resumed, so it starts again if interrupted."""
-        if self._store.read_checkpoint(source) is _FINISHED:
+        if self.store.read_checkpoint(source) is _FINISHED:
             return
 
         since = self._compute_start_time(transactions)
@@ -207,18 +201,18 @@ class Collector:
             self._save(source, "started", observations)
 
         def run(connection: Connection) -> None:
-            if self._store.read_checkpoint(source):
-                self._store.delete_observations(system, source)
+            if self.store.read_checkpoint(source):
+                self.store.delete_observations(system, source)
             stream_event_ids(connection, sql, since, save)
 
         transactions.read(run)
-        self._store.save(source, _FINISHED)
+        self.store.save(source, _FINISHED)
 
     # The broker
 
     def _read_topics(self, reader: TopicReader | Gap, sampled: set[Destination]) -> dict[str, TopicState]:
-        receipt_offsets = self._store.lowest_offsets()
-        all_required = {*receipt_offsets, *self._scope.topics}
+        receipt_offsets = self.store.lowest_offsets()
+        all_required = {*receipt_offsets, *self.scope.topics}
         required = {name for name in all_required if not is_task(name)}
         event_destinations = {destination for destination in sampled if not is_task(destination.name)}
 
@@ -250,7 +244,7 @@ class Collector:
             # published events) contain offsets. If a receipt has a lower offset than the search by timestamp
             # finds, start at the receipt's offset.
             retained = reader.offsets(topic)
-            wanted = reader.offsets(topic, self._since - _TIME_MARGIN)
+            wanted = reader.offsets(topic, self.since - _TIME_MARGIN)
             for partition, offsets in wanted.items():
                 lowest = receipt_offsets.get(partition)
                 if lowest is not None:
@@ -294,7 +288,7 @@ class Collector:
         records: dict[str, ConsumerRecords] = defaultdict(ConsumerRecords)
         databases_by_consumer: dict[str, list[InboxAccess]] = {}
         has_inbox: list[bool] = []  # One item for each database that responded.
-        for database in self._systems.inboxes:
+        for database in self.systems.inboxes:
             with record_failure(f"inbox {database.name}", self.gaps):
                 consumers = self._read_inbox(database, sample_ids)
                 has_inbox.append(consumers is not None)
@@ -307,17 +301,17 @@ class Collector:
 
         # The user may have named a consumer that was not found. If every database has responded, that consumer has no
         # inbox records, so it counts as completely read.
-        if len(has_inbox) == len(self._systems.inboxes):
+        if len(has_inbox) == len(self.systems.inboxes):
             if any(has_inbox):
-                self.unknown_consumers = [name for name in self._systems.consumers if name not in records]
-                for name in self._systems.consumers:
+                self.unknown_consumers = [name for name in self.systems.consumers if name not in records]
+                for name in self.systems.consumers:
                     records[name].uses_outbox = True
             if not records:
                 self.gaps.append(NO_INBOX)
 
-        for name, sql in self._scope.applied.items():
+        for name, sql in self.scope.applied.items():
             # Run the query in the databases that have the consumer's inbox records, or else in the last database.
-            last = (self._systems.inboxes or [self._outbox])[-1]
+            last = (self.systems.inboxes or [self._outbox])[-1]
             readers: Sequence[InboxAccess | OutboxAccess] = databases_by_consumer.get(name, ()) or (last,)
             with record_failure(f"the query of {name}", self.gaps):
                 for reader in readers:
@@ -332,7 +326,7 @@ class Collector:
             return None
 
         records = {}
-        for name in filter(self._systems.includes_consumer, consumers):
+        for name in filter(self.systems.includes_consumer, consumers):
             # Read the parked events first, because an event gets its inbox record before it is removed from them.
             self._read_parked(database, name)
             self._read_inbox_records(database, name)
@@ -340,9 +334,7 @@ class Collector:
             handled_types = database.transactions.read(partial(event_types.read_handled, consumer=name))
             beats = database.transactions.read(partial(heartbeats.read, consumer=name))
             applied_sample = partial(inbox.has_applied_any, consumer=name, event_ids=sample_ids)
-            uses_outbox = (
-                name in self._systems.consumers or not sample_ids or database.transactions.read(applied_sample)
-            )
+            uses_outbox = name in self.systems.consumers or not sample_ids or database.transactions.read(applied_sample)
             records[name] = ConsumerRecords(event_types=handled_types, heartbeats=beats, uses_outbox=uses_outbox)
 
         for state in inbox.IN_DOUBT_STATES:
@@ -378,7 +370,7 @@ class Collector:
 
         Effects that were "started" less than `Scope.grace` seconds ago are omitted, because they may still be running.
         """
-        grace_start = database.transactions.read(clock.read) - timedelta(seconds=self._scope.grace)
+        grace_start = database.transactions.read(clock.read) - timedelta(seconds=self.scope.grace)
         read_page = partial(inbox.read_effects_page, state=state)
 
         def read_batches(checkpoint: tuple[float, str] | None) -> _Batches:
@@ -394,7 +386,7 @@ class Collector:
                 observations = []
                 for effect in page:
                     may_be_running = state == "started" and effect.started_at > grace_start
-                    if not may_be_running and self._systems.includes_consumer(effect.consumer):
+                    if not may_be_running and self.systems.includes_consumer(effect.consumer):
                         observations.append(_observe_effect(effect))
                 yield observations, (since, after)
 
@@ -405,9 +397,9 @@ class Collector:
         if not records:
             return {}
 
-        all_matches = sorted(self._store.matching_routes("inbox"), key=lambda match: match.last_sent_at or 0.0)
-        parked_matches = self._store.matching_routes("parked")
-        published = self._store.published_routes()
+        all_matches = sorted(self.store.matching_routes("inbox"), key=lambda match: match.last_sent_at or 0.0)
+        parked_matches = self.store.matching_routes("parked")
+        published = self.store.published_routes()
         retired = self._read_retired_names()
         unread_routes = {route for route in published if route.topic not in retired}
 
@@ -416,7 +408,7 @@ class Collector:
             matches = [match for match in all_matches if match.name == name]
             applied = {match.route for match in matches}
             parked = {match.route for match in parked_matches if match.name == name}
-            scope = ConsumerScope(name, records[name], self._systems.consumers.get(name, ()), applied, parked)
+            scope = ConsumerScope(name, records[name], self.systems.consumers.get(name, ()), applied, parked)
 
             # For each topic and partition: when the newest event that the consumer has applied was published.
             caught_up_to = {(match.route.topic, match.partition): match.last_sent_at or 0.0 for match in matches}
@@ -434,7 +426,7 @@ class Collector:
             elif not consumers[name].routes:
                 self.gaps.append(Gap(f"consumer {name}", scope.describe_no_events()))
 
-        if not self._systems.consumers:
+        if not self.systems.consumers:
             self._report_unread_routes(unread_routes)
 
         return consumers
@@ -462,21 +454,21 @@ class Collector:
     def _compute_start_time(self, transactions: Transactions) -> datetime:
         """Return the time from which another database's rows are read, adjusted to that database's clock."""
         clock_offset = transactions.read(clock.read) - self._outbox.transactions.read(clock.read)
-        return self._since + clock_offset - _TIME_MARGIN
+        return self.since + clock_offset - _TIME_MARGIN
 
     def _read_resumable(self, source: str, read_batches: Callable[[Any], _Batches]) -> None:
-        checkpoint = self._store.read_checkpoint(source)
+        checkpoint = self.store.read_checkpoint(source)
         if checkpoint is _FINISHED:
             return
 
         for observations, next_checkpoint in read_batches(checkpoint):
             self._save(source, next_checkpoint, observations)
-        self._store.save(source, _FINISHED)
+        self.store.save(source, _FINISHED)
 
     def _save(self, source: str, checkpoint: object, observations: Sequence[Observation]) -> None:
-        self._store.save(source, checkpoint, observations)
+        self.store.save(source, checkpoint, observations)
         self._rows_read += len(observations)
-        self._on_progress(self._rows_read)
+        self.on_progress(self._rows_read)
 
 
 def _find_topic(reader: TopicReader | Gap, destination: Destination) -> str:
