@@ -253,8 +253,4 @@ def _describe_headers(event: _EventSchema, message_format: _Format) -> Schema:
         required |= {cloudevents.SOURCE: text, cloudevents.SPEC_VERSION: text | {"const": "1.0"}}
         optional = {cloudevents.NAMES[name]: schema for name, schema in optional.items()}
 
-    return _describe_object(required, optional)
-
-
-def _describe_object(required: dict[str, Any], optional: dict[str, Any] | None = None) -> Schema:
-    return {"type": "object", "properties": required | (optional or {}), "required": list(required)}
+    return {"type": "object", "properties": required | optional, "required": list(required)}

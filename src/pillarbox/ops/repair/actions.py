@@ -262,7 +262,7 @@ def _is_same_failure(row: FailureRow | ConsumerFailureRow, was_dead: int, last_f
     return not was_dead or (row.state == "DEAD" and not _failed_after(row, last_failed_at))
 
 
-def _failed_after(row: FailureRow | ConsumerFailureRow, cutoff: datetime | None) -> bool:
+def _failed_after(row: FailureRow | ConsumerFailureRow | FailureSummary, cutoff: datetime | None) -> bool:
     return cutoff is not None and row.error_at is not None and aware(row.error_at) > cutoff
 
 
@@ -280,27 +280,25 @@ def take_snapshot(
     failures for which that function returns True. `with_held` adds the events that are held behind the failures.
     They come first, so that a discard does not let them run.
     """
+
+    def is_wanted(failure: FailureSummary) -> bool:
+        if dead_by is not None and (failure.state != "DEAD" or _failed_after(failure, dead_by)):
+            return False
+        return only is None or only(failure)
+
     return owner.transactions.read(
-        partial(_read_snapshot, owner=owner, selection=selection, dead_by=dead_by, only=only, with_held=with_held)
+        lambda connection: _read_snapshot(connection, owner, selection, is_wanted, with_held)
     )
 
 
 def _read_snapshot(
-    connection: Connection,
-    owner: Owner,
-    selection: Selection,
-    dead_by: datetime | None,
-    only: Callable[[FailureSummary], bool] | None,
-    with_held: bool,
+    connection: Connection, owner: Owner, selection: Selection, only: Callable[[FailureSummary], bool], with_held: bool
 ) -> tuple[FailureSnapshot, Grouper]:
     grouper = Grouper()
 
     def accept(row: FailureRow | ConsumerFailureRow) -> bool:
-        if dead_by is not None and (row.state != "DEAD" or _failed_after(row, dead_by)):
-            return False
-
         failure = from_outbox_row(row) if isinstance(row, FailureRow) else from_parked_row(row)
-        if only is not None and not only(failure):
+        if not only(failure):
             return False
 
         grouper.add(failure)
