@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal
+from itertools import repeat
+from operator import methodcaller
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from pillarbox.db.transaction_ends import RollbackScope, find_mysql_rollback_scope
 from pillarbox.errors import ImplicitCommitError, PillarboxError, TransactionAbortedError
@@ -22,6 +24,8 @@ StatementCheck = Callable[["WatchedConnection", Statement], After | None]
 """Runs before a statement, and raises an error to refuse it. It can return a function that runs afterwards."""
 
 TransactionCheck = Callable[["WatchedConnection"], None]
+
+FETCH_ALL: Final = methodcaller("fetchall")
 
 
 @dataclass(slots=True, kw_only=True)
@@ -59,7 +63,8 @@ class History:
         ending: What the application has called to end the transaction.
         checks: These run before each statement of this transaction, after the rules.
         commit_steps: These run before its commit, after the rules.
-        notes: Anything else that a rule remembers, by the rule's name.
+        notes: What a rule remembers about a handler that has used this transaction, by the rule's name.
+        last_effects: The number of the latest statement with each effect.
     """
 
     follows_commit: bool = False
@@ -75,7 +80,7 @@ class History:
     checks: list[StatementCheck] = field(default_factory=list)
     commit_steps: list[TransactionCheck] = field(default_factory=list)
     notes: dict[str, Any] = field(default_factory=dict)
-    _last_effects: dict[Effect, int] = field(default_factory=dict)
+    last_effects: dict[Effect, int] = field(default_factory=dict)
     _savepoints: list[tuple[str, int]] = field(default_factory=list)
 
     @property
@@ -90,15 +95,9 @@ class History:
 
     def has_seen(self, *effects: Effect, after: int = 0) -> bool:
         """Return whether a statement with a higher number than ``after`` has had one of these effects."""
-        return any(self._last_effects.get(effect, 0) > after for effect in effects)
+        return max(map(self.last_effects.get, effects, repeat(0))) > after
 
-    def record(self, statement: Statement) -> None:
-        self.count += 1
-        self._last_effects[statement.effect] = self.count
-        if statement.savepoint:
-            self._follow_savepoint(*statement.savepoint)
-
-    def _follow_savepoint(self, command: str, name: str) -> None:
+    def follow_savepoint(self, command: str, name: str) -> None:
         savepoints = self._savepoints
         if command == "savepoint":
             savepoints.append((name, self.count))
@@ -136,16 +135,18 @@ class WatchedConnection(ABC):
 
     Attributes:
         vendor: "postgresql", "mysql" (also for MariaDB), "sqlite", or the name of another database.
-        history: That of the current transaction.
+        paramstyle: The placeholders of `driver`, as DB-API names them.
+        history: That of the current transaction, as of the latest call of the framework's ``watch``.
         checks: These run before each statement of this connection, after the rules.
         aborted_error: The framework's class for PB-029.
     """
 
     aborted_error = TransactionAbortedError
+    history: History
 
-    def __init__(self, vendor: str) -> None:
+    def __init__(self, vendor: str, paramstyle: str) -> None:
         self.vendor = "mysql" if vendor == "mariadb" else vendor
-        self.history = History()
+        self.paramstyle = paramstyle
         self.checks: list[StatementCheck] = []
 
     @property
@@ -179,9 +180,21 @@ class WatchedConnection(ABC):
 
     def query(self, sql: str, *, has_rows: bool = True) -> Sequence[Sequence[Any]]:
         """Run a statement on the driver's cursor, so that no rule, query log or ``assertNumQueries`` sees it."""
-        with self.wrapping_errors(sql), closing(self.driver.cursor()) as cursor:
-            cursor.execute(sql)
-            return list(cursor.fetchall()) if has_rows else []
+        return list(self.run(FETCH_ALL if has_rows else lambda _cursor: (), sql))
+
+    def run(self, read_result: Callable[[Any], Any], sql: str, *parameters: Sequence[object]) -> Any:
+        """Like `query`, with the arguments of the cursor's ``execute``. Return ``read_result(cursor)``."""
+        driver = self.driver
+        try:
+            cursor = driver.cursor()
+            try:
+                cursor.execute(sql, *parameters)
+                return read_result(cursor)
+            finally:
+                cursor.close()
+        except BaseException:
+            with self.wrapping_errors(sql):
+                raise
 
     @contextmanager
     def checking(self, check: StatementCheck) -> Iterator[None]:

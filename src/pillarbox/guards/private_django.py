@@ -7,9 +7,10 @@ from typing import Any, Literal
 from pillarbox.support.process.dependencies import private_api
 
 
-@private_api("Django", "detect a missing atomic() block in a TestCase")
 def find_block_owner(db: Any, index: int = -1) -> Literal["application", "test case"] | None:
     """Return who has opened an ``atomic`` block, by default the innermost one. Return None outside all blocks."""
-    if not db.atomic_blocks:
-        return None
-    return "test case" if db.atomic_blocks[index]._from_testcase else "application"
+    try:
+        return ("test case" if db.atomic_blocks[index]._from_testcase else "application") if db.atomic_blocks else None
+    except AttributeError:  # As a decorator, `private_api` would cost each statement a call.
+        with private_api("Django", "detect a missing atomic() block in a TestCase"):
+            raise

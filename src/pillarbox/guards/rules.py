@@ -14,11 +14,12 @@ both frameworks. No rule sees the statements on a driver's own connection or cur
 
 from __future__ import annotations
 
-from functools import partial
-from typing import Final, NamedTuple
+from functools import cache, partial
+from typing import Any, Final, Literal, NamedTuple
 
 from pillarbox.guards.adding import still_open
 from pillarbox.guards.handling import other_connections
+from pillarbox.guards.handling.scope import find_scope
 from pillarbox.guards.history import After, StatementCheck, TransactionCheck, WatchedConnection
 from pillarbox.guards.statement import Statement
 
@@ -27,6 +28,8 @@ class Rule(NamedTuple):
     """One guard. A hook raises an error to refuse the step that it precedes.
 
     Attributes:
+        only: Where the hooks run, by default everywhere: once a transaction has "events", in or after a "handler",
+            or on "sqlite". Most transactions then run no hook at all.
         started_by: The module that applies a rule without hooks, to the transactions that need it.
         gaps: Where the rule does not apply, and why that is intended.
     """
@@ -36,6 +39,7 @@ class Rule(NamedTuple):
     before_statement: StatementCheck | None = None
     before_add: TransactionCheck | None = None
     before_commit: TransactionCheck | None = None
+    only: Literal["events", "handler", "sqlite"] | None = None
     started_by: str = ""
     gaps: str = ""
 
@@ -61,6 +65,7 @@ RULES: Final = (
         before_statement=still_open.refuse_early_end,
         before_add=partial(still_open.check_still_open, cause="A statement since the last add"),
         before_commit=partial(still_open.check_still_open, cause="A statement before this commit"),
+        only="events",
         gaps="Only PyMySQL and aiomysql reveal a commit in a stored procedure, and only afterwards.",
     ),
     Rule(
@@ -68,6 +73,7 @@ RULES: Final = (
         "On SQLite, releasing a savepoint does not commit an event.",
         before_statement=still_open.notice_unsafe_savepoint,
         before_add=still_open.refuse_unsafe_savepoint,
+        only="sqlite",
     ),
     Rule("PB-025", "A transaction's events have a limited size.", started_by="core/outbox/writing.py"),
     Rule(
@@ -78,9 +84,15 @@ RULES: Final = (
     ),
     Rule(
         "PB-029",
-        "A transaction that has lost an event or a write does not commit.",
+        "A transaction that has lost a write gets no event.",
         before_add=still_open.refuse_after_rollback,
+    ),
+    Rule(
+        "PB-029",
+        "A transaction that has lost an event does not commit.",
+        before_add=still_open.refuse_after_failed_add,
         before_commit=still_open.check_events_exist,
+        only="events",
         gaps="Django rolls a broken block back without an error, as after a caught error of the ORM or a deadlock.",
     ),
     Rule(
@@ -116,23 +128,35 @@ RULES: Final = (
         "A handler does not write to its database on a second connection.",
         before_statement=other_connections.check_statement,
         before_commit=other_connections.check_commit,
+        only="handler",
         gaps="MySQL and SQLite count a change to a temporary table as a write.",
     ),
 )
 
-_BEFORE_STATEMENT: Final = [rule.before_statement for rule in RULES if rule.before_statement]
-_BEFORE_ADD: Final = [rule.before_add for rule in RULES if rule.before_add]
-_BEFORE_COMMIT: Final = [rule.before_commit for rule in RULES if rule.before_commit]
+
+def _find_hooks(watched: WatchedConnection, name: str) -> tuple[Any, ...]:
+    history = watched.history
+    has_events, has_met_handler = bool(history.calls or history.early_end), bool(history.notes or find_scope())
+    return _select_hooks(name, has_events, has_met_handler, watched.vendor)
+
+
+@cache
+def _select_hooks(name: str, has_events: bool, has_met_handler: bool, vendor: str) -> tuple[Any, ...]:
+    applies = {None: True, "events": has_events, "handler": has_met_handler, "sqlite": vendor == "sqlite"}
+    return tuple(hook for rule in RULES if applies[rule.only] and (hook := getattr(rule, name)))
 
 
 def before_statement(watched: WatchedConnection, statement: Statement, pending: list[After]) -> None:
     """Check and record a statement. Pass ``pending`` to `after_statement`, also if this function raises."""
     history = watched.history
-    for check in (*_BEFORE_STATEMENT, *history.checks, *watched.checks):
+    for check in (*_find_hooks(watched, "before_statement"), *history.checks, *watched.checks):
         if after := check(watched, statement):
             pending.append(after)
 
-    history.record(statement)
+    history.count += 1
+    history.last_effects[statement.effect] = history.count
+    if statement.savepoint:
+        history.follow_savepoint(*statement.savepoint)
 
 
 def after_statement(pending: list[After], error: BaseException | None) -> None:
@@ -142,7 +166,7 @@ def after_statement(pending: list[After], error: BaseException | None) -> None:
 
 
 def before_add(watched: WatchedConnection) -> None:
-    for check in _BEFORE_ADD:
+    for check in _find_hooks(watched, "before_add"):
         check(watched)
 
 
@@ -150,7 +174,7 @@ def before_commit(watched: WatchedConnection) -> None:
     """Raise an error if the transaction must not commit. The caller must then roll back."""
     history = watched.history
     try:
-        for check in (*_BEFORE_COMMIT, *history.commit_steps):
+        for check in (*_find_hooks(watched, "before_commit"), *history.commit_steps):
             check(watched)
     finally:
         history.end("commit")

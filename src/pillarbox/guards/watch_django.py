@@ -37,7 +37,7 @@ class _Watched(WatchedConnection):
     aborted_error = BrokenAtomicError
 
     def __init__(self, db: Any) -> None:
-        super().__init__(db.vendor)
+        super().__init__(db.vendor, "qmark" if db.vendor == "sqlite" else "format")
         self._db = db
         self.is_between_transactions = True
 
@@ -59,7 +59,8 @@ class _Watched(WatchedConnection):
 
     def is_open(self) -> bool | None:
         if self.vendor == "postgresql":
-            return bool(self.driver.info.transaction_status)
+            driver = self._db.connection  # In psycopg 3, `info` is slower than `pgconn`.
+            return bool((getattr(driver, "pgconn", None) or driver.info).transaction_status)
         if self.vendor == "sqlite":
             return bool(self.driver.in_transaction)
 
@@ -94,7 +95,7 @@ def watch(db: Any) -> WatchedConnection:
         watch_connection(db)
 
     watched: _Watched = db.pillarbox_watched
-    is_between_transactions = db.autocommit or find_block_owner(db) == "test case"
+    is_between_transactions = db.autocommit or (db.in_atomic_block and find_block_owner(db) == "test case")
     if is_between_transactions != watched.is_between_transactions:
         watched.history, watched.is_between_transactions = History(), is_between_transactions
     return watched
@@ -119,15 +120,16 @@ def watch_connection(connection: Any, **_: Any) -> None:
 
 def _run_statement(execute: Any, sql: Any, parameters: Any, many: bool, context: Any) -> Any:
     watched = watch(context["connection"])
-    statement = read_statement(_as_text(sql, watched), watched.vendor, parameters)
-    if watched.vendor == "mysql" and "cursorclass" in watched.connection.settings_dict["OPTIONS"]:
+    statement = read_statement(sql if type(sql) is str else _as_text(sql, watched), watched.vendor, parameters)
+    if watched.vendor == "mysql" and "cursorclass" in context["connection"].settings_dict["OPTIONS"]:
         statement = statement._replace(is_streamed=True)
 
     pending: list[After] = []
     try:
         rules.before_statement(watched, statement, pending)
         result = execute(sql, parameters, many, context)
-        rules.after_statement(pending, None)
+        if pending:
+            rules.after_statement(pending, None)
     except BaseException as error:
         watched.history.record_error(error, watched.vendor)
         rules.after_statement(pending, error)
@@ -154,14 +156,14 @@ def _commit(db: Any, commit: Callable[[], None]) -> None:
     watched = watch(db)
     has_events = bool(watched.history.calls)
     try:
-        with db.wrap_database_errors:
-            rules.before_commit(watched)
+        rules.before_commit(watched)
     except BaseException:
         try:
             db.rollback()  # After most errors, atomic() would only turn autocommit back on, which commits on MySQL.
         except Error:
             db.close()  # The connection is broken, so the server rolls back.
-        raise
+        with db.wrap_database_errors:
+            raise
 
     watched.history = History()
     commit()

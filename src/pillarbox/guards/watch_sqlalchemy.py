@@ -33,8 +33,8 @@ class _Watched(WatchedConnection):
     """Its references are weak, so that a connection that nobody closes returns to its pool at once."""
 
     def __init__(self, connection: Connection) -> None:
-        super().__init__(connection.dialect.name)
-        self._connection = weakref.ref(connection)
+        super().__init__(connection.dialect.name, connection.dialect.paramstyle)
+        self._connection: Callable[[], Any] = weakref.ref(connection)
         self.transaction: weakref.ref[RootTransaction] | None = None
         self.latest: History | None = None  # The history of that transaction.
         self._watches_results = False
@@ -45,17 +45,18 @@ class _Watched(WatchedConnection):
 
     @property
     def driver(self) -> Any:
-        return self.connection.connection
+        return self._connection().connection
 
     def find_engine(self) -> Engine | None:
         engine: Engine = self.connection.engine
         return None if is_borrowing(engine) else engine
 
     def is_autocommit(self) -> bool:
-        return is_autocommit(self.connection)
+        return is_autocommit(self._connection())
 
     def is_open(self) -> bool | None:
-        return driver_of(self.connection).in_transaction(self.connection)
+        connection = self._connection()
+        return driver_of(connection).in_transaction(connection)
 
     def wrapping_errors(self, sql: str) -> AbstractContextManager[object]:
         return wrapping_driver_errors(self.connection, sql, ())

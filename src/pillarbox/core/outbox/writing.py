@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from functools import partial
-from itertools import groupby
-from typing import Any
+from collections.abc import Sequence
 
 from sqlalchemy import Connection, TwoPhaseTransaction
 from sqlalchemy.engine import ExceptionContext
@@ -13,28 +10,16 @@ from sqlalchemy.exc import DBAPIError
 
 from pillarbox.core.outbox import ordering
 from pillarbox.core.outbox.drafts import SizeLimits, total_size
-from pillarbox.core.outbox.sql.insert import (
-    ConnectionExecutor,
-    Executor,
-    Inserted,
-    Row,
-    find_stored_ids,
-    insert_with,
-    refuse_xa_under_debezium,
-)
+from pillarbox.core.outbox.sql.insert import ConnectionExecutor, Inserted, Row, insert_with, refuse_xa_under_debezium
 from pillarbox.core.outbox.sql.tables import TableInfo, translate_insert_error
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.errors import ErrorKind, classify_error
-from pillarbox.db.naming import PLAIN, Naming
 from pillarbox.db.notify import disable_notify_if_two_phase
 from pillarbox.errors import UnsupportedWithDebeziumError
 from pillarbox.guards import rules
 from pillarbox.guards.history import AddCall, WatchedConnection
 from pillarbox.guards.watch_sqlalchemy import watch
 from pillarbox.support import faultpoints
-
-CreateExecutor = Callable[[Any, Naming], Executor]
-"""Returns an executor for a connection of the framework, and for the outbox with these table names."""
 
 
 def check_add(watched: WatchedConnection, rows: Sequence[Row], limits: SizeLimits) -> tuple[int, int]:
@@ -46,26 +31,9 @@ def check_add(watched: WatchedConnection, rows: Sequence[Row], limits: SizeLimit
     return totals
 
 
-def record_add(watched: WatchedConnection, call: ordering.InsertedEvents, create_executor: CreateExecutor) -> None:
-    """Add a call to the transaction's history, and give the guards the steps that need the outbox's own SQL."""
-    history = watched.history
-    if history.find_stored_events is None:
-        history.find_stored_events = partial(_find_stored_events, create_executor)
-        ordering.keep_order_at_commit(watched, lambda connection: create_executor(connection, PLAIN))
-
-    if call.types_by_id:
-        history.calls.append(call)
-
-
-def _find_stored_events(create_executor: CreateExecutor, watched: WatchedConnection) -> list[str]:
-    stored: list[str] = []
-    for naming, calls in groupby(ordering.list_inserted(watched.history), lambda call: call.tables.naming):
-        event_ids = [event_id for call in calls for event_id in call.types_by_id]
-        stored += find_stored_ids(create_executor(watched.connection, naming), event_ids)
-    return stored
-
-
-def write(connection: Connection, rows: Sequence[Row], tables: TableInfo, limits: SizeLimits, may_be_due: bool) -> None:
+def write(
+    connection: Connection, rows: Sequence[Row], tables: TableInfo, limits: SizeLimits, may_be_due: bool
+) -> WatchedConnection:
     """Insert the rows in a SQLAlchemy connection's transaction, or raise an error that explains why that is unsafe.
 
     `insert_with` explains ``may_be_due``.
@@ -78,15 +46,16 @@ def write(connection: Connection, rows: Sequence[Row], tables: TableInfo, limits
 
     watched = watch(connection)
     totals = check_add(watched, rows, limits)
-    inserted = _insert(watched, ConnectionExecutor(connection, tables.naming), rows, may_be_due)
-    record_add(watched, ordering.describe_insert(watched, tables, rows, inserted, totals), ConnectionExecutor)
+    ordering.record_add(watched, tables, rows, _insert(watched, connection, tables, rows, may_be_due), totals)
+    return watched
 
 
 def _insert(
-    watched: WatchedConnection, executor: ConnectionExecutor, rows: Sequence[Row], may_be_due: bool
+    watched: WatchedConnection, connection: Connection, tables: TableInfo, rows: Sequence[Row], may_be_due: bool
 ) -> Inserted:
-    connection: Connection = watched.connection
-    was_open = watched.is_open()
+    executor = ConnectionExecutor(connection, tables.naming)
+    always_aborts = dialect_of(watched.vendor).error_aborts_transaction
+    was_open = not always_aborts and watched.is_open()
     try:
         if watched.vendor == "mysql" and isinstance(connection.get_transaction(), TwoPhaseTransaction):
             refuse_xa_under_debezium(executor)
@@ -97,7 +66,7 @@ def _insert(
         # PostgreSQL aborts the transaction, and a later COMMIT would silently roll back. MySQL and SQLite undo only the
         # failed statement, so an event could be stored without the queue rows that make a relay publish it.
         has_ended = was_open and not connection.invalidated and not watched.is_open()
-        if has_ended or dialect_of(connection).error_aborts_transaction or executor.insert_count > 0:
+        if has_ended or always_aborts or executor.insert_count > 0:
             watched.history.calls.append(AddCall(number=watched.history.count, has_failed=True))
 
         translated = translate_insert_error(error, connection)

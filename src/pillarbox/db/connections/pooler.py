@@ -112,7 +112,7 @@ def disable_prepare_behind_pooler(connection: Connection) -> None:
     psycopg prepares a statement after five executions and then runs it by name. In another server session, that name
     may belong to a different statement. If its parameter types match, that statement runs instead, without an error.
     """
-    if connection.dialect.name != "postgresql":
+    if connection.dialect.name != "postgresql" or connection.info.get(_IS_POOLED_KEY) is False:
         return
 
     driver_connection: Any = connection.connection.driver_connection

@@ -16,7 +16,7 @@ from django.db import connections
 from django.db.models import Model
 from django.db.models.signals import post_save
 
-from pillarbox.guards.watch_django import is_atomic
+from pillarbox.guards.private_django import find_block_owner
 
 _ALIAS_ATTRIBUTE: Final = "pillarbox_commits_on"  # Of `Model._state`: the database on which save() commits by itself.
 
@@ -33,7 +33,7 @@ _INDEPENDENT_MODULES: Final = (
 def record_save(instance: Model, using: str, **_: Any) -> None:
     """Note whether ``save()`` is about to commit by itself. Django calls this before each ``save()``."""
     state = vars(instance._state)
-    if not is_atomic(connections[using]):
+    if find_block_owner(connections[using]) != "application":
         state[_ALIAS_ATTRIBUTE] = using
     elif _ALIAS_ATTRIBUTE in state and not any(saved is instance for saved in _find_saved_instances()):
         del state[_ALIAS_ATTRIBUTE]  # It stays if a receiver of the earlier save() saves the instance again.

@@ -160,12 +160,12 @@ def _describe_loss(cause: str, types_by_id: Mapping[str, str]) -> EventsDiscarde
     )
 
 
-def record_events(target: object, connection: Connection, messages: Sequence[Message]) -> None:
+def record_events(target: object, watched: WatchedConnection, messages: Sequence[Message]) -> None:
     """Remember the events that were just stored through ``target``."""
     for listener in add_listeners:
         listener(messages)
 
-    watched = watch(connection)
+    connection = watched.connection
     session = target() if isinstance(target, scoped_session) else target
     if isinstance(session, Session):
         _record_in_session(session, connection, watched.history, messages)
@@ -180,7 +180,7 @@ def record_events(target: object, connection: Connection, messages: Sequence[Mes
 
 
 def _record_in_session(session: Session, connection: Connection, history: History, messages: Sequence[Message]) -> None:
-    work = _find_work(session)
+    work: _SessionWork | None = vars(session).get(_WORK_KEY)
     if work is None:  # The transaction began before this module was imported, so it may have written anything.
         return
 
@@ -212,7 +212,7 @@ def _record_in_connection(connection: Connection, watched: WatchedConnection) ->
 
 def _check_session(session: Session) -> EventsDiscardedError | None:
     """Return the error for the events that closing the session will leave behind. A listener logs them."""
-    work = _find_work(session)
+    work: _SessionWork | None = vars(session).get(_WORK_KEY)
     transaction = session.get_transaction()
     if work is None or transaction is None or not work.follows_commit:
         return None
@@ -252,10 +252,6 @@ def _report_connection(
     return error
 
 
-def _find_work(session: Session) -> _SessionWork | None:
-    return vars(session).get(_WORK_KEY)
-
-
 def _report_at_exit(reference: weakref.ref[_SessionWork]) -> None:
     """Report a session that is still open when the process exits. Python would collect it too late for logging."""
     work = reference()
@@ -273,15 +269,15 @@ def _after_transaction_create(session: Session, transaction: SessionTransaction)
         vars(session)[_WORK_KEY] = _SessionWork(follows_commit)
         return
 
-    work = _find_work(session)
+    work: _SessionWork | None = vars(session).get(_WORK_KEY)
     if work is not None and transaction.nested:
         work.savepoints.append(len(work.events))
 
 
 @event.listens_for(Session, "after_begin")
 def _after_begin(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
-    work = _find_work(session)
-    if work is None or transaction.parent is not None or not isinstance(connection.info, dict):  # It can be a mock.
+    work: _SessionWork | None = vars(session).get(_WORK_KEY)
+    if work is None or transaction.parent is not None or not issubclass(type(connection), Connection):  # a mock
         return
 
     vars(connection)[_SESSION_KEY] = weakref.ref(session)
@@ -292,26 +288,26 @@ def _after_begin(session: Session, transaction: SessionTransaction, connection: 
 # These run before the application's listeners, which can raise an exception or begin the next transaction.
 @event.listens_for(Session, "before_commit", insert=True)
 def _before_commit(session: Session) -> None:
-    work = _find_work(session)
-    if work is not None and not _is_ending_savepoint(session, work):
+    work: _SessionWork | None = vars(session).get(_WORK_KEY)
+    if work is not None and not (work.savepoints and _is_ending_savepoint(session)):
         work.was_ended_explicitly = True
 
 
 @event.listens_for(Session, "after_commit", insert=True)
 def _after_commit(session: Session) -> None:
-    work = _find_work(session)
-    if work is not None and not _is_ending_savepoint(session, work):
+    work: _SessionWork | None = vars(session).get(_WORK_KEY)
+    if work is not None and not (work.savepoints and _is_ending_savepoint(session)):
         work.was_ended_explicitly = True  # At "before_commit", a savepoint may still have been open.
         vars(session)[_COMMITTED_KEY] = True
 
 
 @event.listens_for(Session, "after_rollback", insert=True)
 def _after_rollback(session: Session) -> None:
-    work = _find_work(session)
+    work: _SessionWork | None = vars(session).get(_WORK_KEY)
     if work is None:
         return
 
-    if _is_ending_savepoint(session, work):
+    if work.savepoints and _is_ending_savepoint(session):
         del work.events[work.savepoints[-1] :]
     else:
         work.was_ended_explicitly = True
@@ -319,7 +315,7 @@ def _after_rollback(session: Session) -> None:
 
 @event.listens_for(Session, "after_transaction_end", insert=True)
 def _after_transaction_end(session: Session, transaction: SessionTransaction) -> None:
-    work = _find_work(session)
+    work: _SessionWork | None = vars(session).get(_WORK_KEY)
     if work is None:
         return
 
@@ -333,11 +329,11 @@ def _after_transaction_end(session: Session, transaction: SessionTransaction) ->
             work.report_after_close()
 
 
-def _is_ending_savepoint(session: Session, work: _SessionWork) -> bool:
-    """Return whether the current commit or rollback ends only a savepoint.
+def _is_ending_savepoint(session: Session) -> bool:
+    """Return whether the current commit or rollback of a session with an open savepoint ends only that.
 
     ``in_nested_transaction()`` cannot tell. Many test suites begin a new savepoint whenever one ends, even while the
     whole transaction is ending. SQLAlchemy then reports that savepoint as open in all later transactions.
     """
-    transaction = session.get_transaction() if work.savepoints else None
+    transaction = session.get_transaction()
     return transaction is not None and transaction.is_active

@@ -10,7 +10,7 @@ The listeners apply to every pool from the import on, because an application can
 from __future__ import annotations
 
 import os
-from typing import Any, Final
+from typing import Final
 from weakref import WeakSet
 
 from sqlalchemy import Connection, Pool, event
@@ -23,7 +23,7 @@ from pillarbox.db.drivers.private_sqlalchemy import get_pool_entry
 from pillarbox.errors import UsedAfterForkError
 
 _PROCESS_KEY: Final = "pillarbox.process"  # in Connection.info
-_IMPORTING_PROCESS: Final = os.getpid()
+_IMPORTING_PROCESS: Final = os.getpid()  # It has opened the connections from before the import, which lack that key.
 _SERVER_DRIVERS: Final = ("psycopg", "postgres", "pg8000", "mysql", "mariadb")  # Parts of their modules' names.
 
 _pool_entries: Final = WeakSet[ConnectionPoolEntry]()
@@ -32,7 +32,7 @@ _inherited_connections: Final[list[object]] = []  # Garbage collection of one co
 
 def check_process(connection: Connection) -> None:
     """Raise UsedAfterForkError (PB-028) if another process opened this connection, and make the connection unusable."""
-    opened_by = _get_opening_process(connection.info)
+    opened_by = connection.info.get(_PROCESS_KEY, _IMPORTING_PROCESS)
     if opened_by == os.getpid() or is_in_memory(connection.engine.url):  # A child has its own copy of the memory.
         return
     if connection.dialect.name == SQLITE.name:  # Closing it would roll back the parent's transaction in the file.
@@ -44,12 +44,6 @@ def check_process(connection: Connection) -> None:
     raise UsedAfterForkError(f"The connection was opened by process {opened_by}, this is process {os.getpid()}.")
 
 
-def _get_opening_process(info: dict[str, Any]) -> int:
-    """Return the ID of the process that opened a connection."""
-    # Only a connection that was opened before the import has no recorded process.
-    return int(info.get(_PROCESS_KEY, _IMPORTING_PROCESS))
-
-
 @event.listens_for(Pool, "connect")
 def _record_process(_dbapi_connection: object, entry: ConnectionPoolEntry) -> None:
     entry.info[_PROCESS_KEY] = os.getpid()
@@ -58,7 +52,7 @@ def _record_process(_dbapi_connection: object, entry: ConnectionPoolEntry) -> No
 
 @event.listens_for(Pool, "checkout")
 def _replace_inherited(dbapi_connection: object, entry: ConnectionPoolEntry, proxy: PoolProxiedConnection) -> None:
-    if _get_opening_process(entry.info) != os.getpid() and _is_server_connection(dbapi_connection):
+    if entry.info.get(_PROCESS_KEY, _IMPORTING_PROCESS) != os.getpid() and _is_server_connection(dbapi_connection):
         _forget_connection(entry)
         proxy.dbapi_connection = None  # type: ignore[misc]
         raise DisconnectionError("Another process opened this connection.")  # The pool then connects again.

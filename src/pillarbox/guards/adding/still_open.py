@@ -21,7 +21,7 @@ def require_transaction(watched: WatchedConnection) -> None:
 
 def notice_unsafe_savepoint(watched: WatchedConnection, statement: Statement) -> None:
     """SQLite's driver sends no BEGIN before SAVEPOINT. The savepoint is then a transaction, which RELEASE commits."""
-    if statement.command == "savepoint" and watched.vendor == "sqlite" and watched.is_open() is False:
+    if statement.command == "savepoint" and watched.is_open() is False:
         watched.history.has_unsafe_savepoint = True
 
 
@@ -35,7 +35,7 @@ def refuse_unsafe_savepoint(watched: WatchedConnection) -> None:
 def refuse_early_end(watched: WatchedConnection, statement: Statement) -> After | None:
     """Refuse a statement that would end a transaction with events. On MySQL, also check the result of any other."""
     history = watched.history
-    if not history.calls:
+    if not history.calls:  # A savepoint has undone them since an early end.
         return None
 
     if statement.ends_transaction:
@@ -67,7 +67,7 @@ def check_still_open(watched: WatchedConnection, cause: str) -> None:
     history = watched.history
     if history.has_pending_events and watched.is_open() is False:
         message = f"{cause} ended the transaction."
-        history.early_end = partial(ImplicitCommitError, message)  # Otherwise each query below would come here too.
+        history.early_end = partial(ImplicitCommitError, message)  # This stays if a query below fails.
         visible_count = len(_find_stored_events(watched))
         watched.driver.rollback()
         history.early_end = _describe_early_end(message, _find_stored_events(watched), visible_count)
@@ -113,12 +113,10 @@ def refuse_after_rollback(watched: WatchedConnection) -> None:
             fix="Roll back, or leave the outermost atomic() block, and run the whole transaction again.",
         )
 
-    _refuse_after_failed_add(watched)
-
 
 def check_events_exist(watched: WatchedConnection) -> None:
     """Check that the events still exist after a stored procedure, or after a database error that the caller caught."""
-    _refuse_after_failed_add(watched)
+    refuse_after_failed_add(watched)
     history = watched.history
     if not (history.calls and history.is_in_doubt):
         return
@@ -133,7 +131,7 @@ def check_events_exist(watched: WatchedConnection) -> None:
         )
 
 
-def _refuse_after_failed_add(watched: WatchedConnection) -> None:
+def refuse_after_failed_add(watched: WatchedConnection) -> None:
     calls = watched.history.calls
     if calls and calls[-1].has_failed:
         raise watched.aborted_error("This transaction cannot be committed, because an earlier add() failed.")

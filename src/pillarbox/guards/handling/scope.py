@@ -95,9 +95,8 @@ def prefer_refusal(refusal: Exception | None, error: BaseException | None) -> No
         raise refusal from error
 
 
-def find_scope() -> HandlerScope | None:
-    """Return the call that the current code belongs to. That call may have ended."""
-    return _scope.get()
+find_scope: Final[Callable[[], HandlerScope | None]] = _scope.get
+"""Returns the call that the current code belongs to. That call may have ended."""
 
 
 @contextmanager

@@ -290,15 +290,13 @@ def _after_transaction_create(session: Session, transaction: SessionTransaction)
 
     This is registered at import, because a new listener fails the threads that are calling the existing ones.
     """
-    if transaction.parent is not None or isinstance(session.bind, Connection):
+    call = _call.get()
+    log: _SessionLog | None = vars(session).get(_LOG_KEY)
+    if not (log or call) or isinstance(session.bind, Connection) or transaction.parent is not None:
         return
 
-    log: _SessionLog | None = vars(session).get(_LOG_KEY)
     if log is None:
-        call = _call.get()
-        if call is None:
-            return
-
+        assert call is not None
         # This listener runs after those of the session's class, so their statements do not count as the handler's.
         event.listen(session, "after_begin", _after_begin)
         if not call.is_current() or any(isinstance(bind, Connection) for bind in get_session_binds(session)):
