@@ -116,9 +116,7 @@ class DeferredCommit:
 
         if not self._needs_commit():
             return
-
-        self._call_overridden_commit()
-        if self._needs_commit():
+        if not self._call_overridden_commit() or self._needs_commit():
             self._run_listeners_and_flush()
 
     @property
@@ -175,15 +173,18 @@ class DeferredCommit:
             return True
         return not self._find_collections().issubset(self._collections_at_commit)
 
-    def _call_overridden_commit(self) -> None:
-        """Call a subclass's own ``commit()``, if any. It may do the work of a ``before_commit`` listener."""
+    def _call_overridden_commit(self) -> bool:
+        """Call a subclass's own ``commit()``, or return False. It may do the work of a ``before_commit`` listener."""
         proxy = async_session(self.session)
         if proxy is not None and type(proxy).commit is not AsyncSession.commit:
             await_only(proxy.commit())
         elif type(self.session).commit is not Session.commit:
             self.session.commit()
+        else:
+            return False
 
         self._check()  # The subclass may have caught an error and rolled back.
+        return True
 
     def _run_after_commit_listeners(self) -> None:
         """Run the ``after_commit`` listeners, and give them the values that `_commit` has expired.
@@ -322,7 +323,7 @@ class DeferredCommit:
         return names
 
     def _has_pending_objects(self) -> bool:
-        return bool(self.session.new or self.session.dirty or self.session.deleted)
+        return bool(self.session.identity_map.check_modified() or self.session.new or self.session.deleted)
 
     def _run_listeners(self, name: str, *arguments: object) -> None:
         for listener in get_session_listeners(self.session, name):

@@ -62,7 +62,7 @@ class WatchedCall:
         self.thread = threading.current_thread()
         self.tasks = [_current_task()] if engine.dialect.is_async else []
         self.changed_sessions: set[Session] = set()
-        self.connected_sessions = weakref.WeakSet[Session]()
+        self.connected_sessions: Any = ()  # Few calls need the WeakSet, which is slow to create.
 
     def __enter__(self) -> None:
         self._token = _call.set(self)
@@ -259,6 +259,7 @@ class _SessionLog:
         user = self._record_use()
         session = self._session()
         if session is not None and isinstance(user, WatchedCall) and user.can_close(connection):
+            user.connected_sessions = user.connected_sessions or weakref.WeakSet()
             user.connected_sessions.add(session)
 
     def _before_statement(self, writes: WritesSince, watched: WatchedConnection, statement: Statement) -> After | None:

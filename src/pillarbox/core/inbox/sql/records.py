@@ -166,7 +166,7 @@ def finish_records(connection: Connection, consumer: str, event_ids: Sequence[st
 def finish_records_by_commit(connection: Connection, consumer: str, event_ids: Sequence[str]) -> None:
     """Like `finish_records`, but leave the statement to the commit if that saves a round trip.
 
-    The caller must commit inside `explaining_finish_errors`.
+    The caller must raise the commit's error inside `explaining_finish_errors`.
     """
     combined = find_combined_statements(connection) if len(event_ids) == 1 else None
     if not (combined and combined.run_with_commit(_FINISH_ONE_ON_POSTGRES, (consumer, event_ids[0]))):
