@@ -13,10 +13,11 @@ import time
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from pillarbox.brokers.durability import require_no_risks
-from pillarbox.brokers.ordering import BlockedKeys, MessageBatch
+from pillarbox.brokers.ordering import MessageBatch
 from pillarbox.brokers.publishing import (
     BrokerIdentity,
     Confirmed,
@@ -110,20 +111,8 @@ class RedisPublisher(Publisher):
 
     def _publish(self, batch: MessageBatch, settings: ServerSettings, deadline: float) -> list[Outcome]:
         entries: defaultdict[str, list[Fields]] = defaultdict(list)
-        blocked = BlockedKeys()
-        max_bytes = settings.max_field_bytes
-        for index, message in enumerate(batch.messages):
-            withheld = blocked.get(batch.ordering_key(index)) if blocked else None
-            if withheld:
-                batch.outcomes[index] = withheld
-                continue
-
-            fields = _encode(message, max_bytes)
-            if isinstance(fields, Rejected):
-                batch.outcomes[index] = fields
-                blocked.block(batch.ordering_key(index), message)
-            else:
-                entries[message.destination].append(fields)
+        for stream, fields in batch.encode_each(partial(_encode, max_bytes=settings.max_field_bytes)):
+            entries[stream].append(fields)
 
         by_stream = self._write(entries, settings, deadline)
         pairs = zip(batch.messages, batch.outcomes, strict=True)
@@ -175,7 +164,7 @@ class RedisPublisher(Publisher):
         return Unavailable(str(translated))
 
 
-def _encode(message: Message, max_bytes: int) -> list[bytes] | Rejected:
+def _encode(message: Message, max_bytes: int) -> tuple[str, Fields] | Rejected:
     if not message.destination:
         return Rejected("The destination has no name, so it names no stream.", scope="event", certain=True)
 
@@ -185,4 +174,4 @@ def _encode(message: Message, max_bytes: int) -> list[bytes] | Rejected:
         text = f"The event has {size:,} bytes, but the server's proto-max-bulk-len is {max_bytes:,}."
         return Rejected(text, scope="event", certain=True)
 
-    return fields
+    return message.destination, fields
