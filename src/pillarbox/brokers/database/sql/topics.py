@@ -163,22 +163,14 @@ def append(connection: Connection, records: Sequence[NewRecord]) -> list[tuple[i
     rows = list(zip(partition_ids, offsets, keys, headers, bodies, strict=True))
 
     dialect = dialect_of(connection)
+    update = f"""
+        UPDATE pillarbox_broker_partition
+        SET next_offset = {case_sql("id", next_offsets)}
+        WHERE {dialect.id_in(next_offsets)}
+    """
     if dialect is POSTGRES:
         id_array = f"ARRAY{list(next_offsets)}"
-        update = f"""
-            WITH updated AS (
-                UPDATE pillarbox_broker_partition
-                SET next_offset = {case_sql("id", next_offsets)}
-                WHERE {dialect.id_in(next_offsets)}
-            )
-            SELECT {_COMMIT_DURABLY}, {notify_sql(id_array)}
-        """
-    else:
-        update = f"""
-            UPDATE pillarbox_broker_partition
-            SET next_offset = {case_sql("id", next_offsets)}
-            WHERE {dialect.id_in(next_offsets)}
-        """
+        update = f"WITH updated AS ({update}) SELECT {_COMMIT_DURABLY}, {notify_sql(id_array)}"
 
     _insert_messages(connection, rows)
     connection.exec_driver_sql(update).close()
