@@ -7,6 +7,7 @@ from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from datetime import datetime
+from itertools import islice
 from typing import Final
 
 from nats.js.api import RawStreamMsg, RetentionPolicy, StreamInfo
@@ -39,8 +40,8 @@ class NatsTopicReader:
         retained = range(max(1, stream.state.first_seq), stream.state.last_seq + 1)
 
         def stored_at(sequence: int) -> float:
-            record = self._first_record_from(stream, topic, sequence)
-            return record.at if record and record.at else float("inf")
+            message = self._api.call(JetStreamApi.next_message, stream.config.name, topic, sequence)
+            return message.time.timestamp() if message and message.time else float("inf")
 
         if since is None:
             return {0: retained}
@@ -54,35 +55,20 @@ class NatsTopicReader:
         return config.retention != RetentionPolicy.LIMITS or config.max_msgs_per_subject > 0
 
     def read(self, topic: str, offsets: Mapping[int, range]) -> Iterator[Sequence[StoredRecord]]:
-        stream = self._stream_info(topic)
-        remaining = offsets.get(0, range(0))
-        batch = []
-        while remaining:
-            record = self._first_record_from(stream, topic, remaining.start)
-            if record is None or record.offset not in remaining:
-                break
-
-            batch.append(record)
-            remaining = range(record.offset + 1, remaining.stop)
-            if len(batch) == _BATCH_SIZE:
-                yield batch
-                batch = []
-
-        yield batch
+        wanted = offsets.get(0, range(0))
+        messages = self._read_messages(self._stream_info(topic), topic, wanted)
+        records = (_to_record(sequence, message) for sequence, message in messages if sequence in wanted)
+        while batch := list(islice(records, _BATCH_SIZE)):
+            yield batch
 
     def read_whole(self, topic: str, offsets: range) -> Iterator[IncomingMessage]:
         """Read like `read`, and keep each message's key, headers and payload."""
-        stream = self._stream_info(topic).config.name
-        while offsets:
-            message = self._api.call(JetStreamApi.next_message, stream, topic, offsets.start)
-            if message is None or message.seq is None:
-                return
-
+        stream = self._stream_info(topic)
+        for sequence, message in self._read_messages(stream, topic, offsets):
             headers = _read_headers(message)
             body = message.data or b""
-            origin = f"{stream}/{message.seq}"
+            origin = f"{stream.config.name}/{sequence}"
             yield IncomingMessage(topic, headers, body, headers.get(KEY), None, redelivered=True, origin=origin)
-            offsets = range(message.seq + 1, offsets.stop)
 
     def close(self) -> None:
         self._api.close()
@@ -96,14 +82,20 @@ class NatsTopicReader:
 
         raise SourceMissingError(f"NATS at {self._api.url.redacted} has no stream with the subject {subject!r}.")
 
-    def _first_record_from(self, stream: StreamInfo, subject: str, sequence: int) -> StoredRecord | None:
-        message = self._api.call(JetStreamApi.next_message, stream.config.name, subject, sequence)
-        if message is None or message.seq is None:
-            return None
+    def _read_messages(self, stream: StreamInfo, subject: str, offsets: range) -> Iterator[tuple[int, RawStreamMsg]]:
+        """Yield the subject's messages with their sequence numbers. The last one can be beyond ``offsets``."""
+        while offsets:
+            message = self._api.call(JetStreamApi.next_message, stream.config.name, subject, offsets.start)
+            if message is None or message.seq is None:
+                return
 
-        headers = _read_headers(message)
-        stored_at = message.time.timestamp() if message.time else None
-        return StoredRecord(read_event_id(headers), partition=0, offset=message.seq, at=stored_at)
+            yield message.seq, message
+            offsets = range(message.seq + 1, offsets.stop)
+
+
+def _to_record(sequence: int, message: RawStreamMsg) -> StoredRecord:
+    stored_at = message.time.timestamp() if message.time else None
+    return StoredRecord(read_event_id(_read_headers(message)), partition=0, offset=sequence, at=stored_at)
 
 
 def _read_headers(message: RawStreamMsg) -> dict[str, str]:
