@@ -5,7 +5,7 @@ from __future__ import annotations
 import operator
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from datetime import datetime
 from functools import partial
 from typing import Any, Final, NamedTuple, cast
@@ -14,12 +14,12 @@ from confluent_kafka import KafkaError, KafkaException, Message, TopicPartition
 from confluent_kafka.admin import ConfigResource  # type: ignore[attr-defined]
 from confluent_kafka.cimpl import Consumer  # instrumentation libraries replace the top-level class
 
-from pillarbox.brokers.consuming import StoredRecord
+from pillarbox.brokers.consuming import IncomingMessage, StoredRecord
 from pillarbox.brokers.kafka.client import KafkaClients
 from pillarbox.brokers.kafka.consumer_client import FetchSettings, create_consumer, parse_consumer_url, require_topics
 from pillarbox.brokers.kafka.private_confluent_kafka import Headers, repair_headers
 from pillarbox.brokers.kafka.url import KafkaUrl
-from pillarbox.errors import BrokerUnavailableError
+from pillarbox.errors import BrokerUnavailableError, UnsafeRepairError
 from pillarbox.events.destination import Destination
 from pillarbox.events.ids import decode_header, read_event_id
 from pillarbox.events.message import KEY, PACKED, unpack_headers
@@ -203,9 +203,8 @@ class KafkaTopicReader(KafkaReader):
             return "compact" in settings["cleanup.policy"].value
 
     def read(self, topic: str, offsets: Mapping[int, range]) -> Iterator[Sequence[StoredRecord]]:
-        with self._connected() as consumer:
-            for batch in read_ranges(consumer, topic, offsets, timeout=self._timeout):
-                yield [_to_stored_record(message, text_headers(message)) for message in batch]
+        for batch in self.read_whole(topic, offsets):
+            yield [record.stored for record in batch]
 
     def read_whole(self, topic: str, offsets: Mapping[int, range]) -> Iterator[Sequence[WholeRecord]]:
         """Read like `read`, and keep each record's key, headers and payload."""
@@ -215,14 +214,26 @@ class KafkaTopicReader(KafkaReader):
 
 
 def _to_whole_record(message: Message) -> WholeRecord:
+    partition = cast("int", message.partition())
+    offset = cast("int", message.offset())
+    _, timestamp_ms = message.timestamp()
     headers = text_headers(message)
-    stored = _to_stored_record(message, headers)
+    stored = StoredRecord(read_event_id(headers), partition, offset, timestamp_ms / 1_000)
     return WholeRecord(stored, key=text_key(message), headers=headers, payload=message.value() or b"")
 
 
-def _to_stored_record(message: Message, headers: Mapping[str, str]) -> StoredRecord:
-    partition = cast("int", message.partition())
-    offset = cast("int", message.offset())
-    event_id = read_event_id(headers)
-    _, timestamp_ms = message.timestamp()
-    return StoredRecord(event_id, partition, offset, timestamp_ms / 1_000)
+def read_history(
+    url: str, source: str, since: datetime | None, *, timeout: float, config: Mapping[str, Any] | None = None
+) -> Iterator[IncomingMessage]:
+    """Implement the ``history`` hook of `pillarbox.brokers.BrokerAdapter`."""
+    partition_by_key: dict[str, int] = {}
+    with closing(KafkaTopicReader(url, timeout=timeout, config=config)) as reader:
+        for batch in reader.read_whole(source, reader.offsets(source, since)):
+            for stored, key, headers, payload in batch:
+                if key and partition_by_key.setdefault(key, stored.partition) != stored.partition:
+                    raise UnsafeRepairError(
+                        f"A key is in two partitions of {source!r}, as after adding partitions, so it has no order."
+                    )
+
+                origin = f"{stored.partition}/{stored.offset}"
+                yield IncomingMessage(source, dict(headers), payload, key, None, redelivered=True, origin=origin)
