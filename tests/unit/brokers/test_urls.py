@@ -4,7 +4,6 @@ import ssl
 import subprocess
 import sys
 from pathlib import Path
-from unittest import mock
 
 import pytest
 from hypothesis import given
@@ -155,10 +154,7 @@ def test_an_amqp_URL_is_read_as_rabbitmq_does() -> None:
     ("url", "seconds"), [("amqp://u:p,w@h/a,b?allow_delivery_limit=x,y,z", 4), ("amqp://h1,h2,h3,h4", 1)]
 )
 def test_the_amqp_publisher_divides_its_connect_timeout_among_the_hosts_only(url: str, seconds: float) -> None:
-    with mock.patch.object(RabbitPublisher, "__init__", return_value=None) as initialize:
-        RabbitPublisher.from_url(url, timeout=8)
-
-    (parsed_url,) = initialize.call_args.args
+    parsed_url = RabbitPublisher(url, timeout=8)._url  # noqa: SLF001 - only a frozen cluster would show the timeouts
     assert {node.socket_timeout for node in parsed_url.nodes} == {seconds}
 
 

@@ -4,7 +4,7 @@ from pillarbox.brokers.nats.url import may_route
 from pillarbox.brokers.registry import BrokerAdapter
 
 ADAPTER = BrokerAdapter(
-    publisher="pillarbox.brokers.nats.publisher:NatsPublisher.from_url",
+    publisher="pillarbox.brokers.nats.publisher:NatsPublisher",
     source="pillarbox.brokers.nats.source:NatsSource",
     topic_reader="pillarbox.brokers.nats.reader:NatsTopicReader",
     history="pillarbox.brokers.nats.reader:read_history",

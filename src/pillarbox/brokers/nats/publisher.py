@@ -441,14 +441,11 @@ class NatsPublisher(ThreadedPublisher[PublisherSession]):
         scheme="nats", positions=True, headers=True, one_in_flight_per_key=True, pipelining=True
     )
 
-    def __init__(self, url: NatsUrl, *, timeout: float) -> None:
-        super().__init__(f"NATS at {url.redacted}", BrokerIdentity("nats", format_addresses(url.hosts)), timeout)
-        self._url = url
-
-    @classmethod
-    def from_url(cls, url: str, *, timeout: float) -> NatsPublisher:
-        """Create a publisher from ``nats://user:password@host:4222``. Comma-separated hosts are tried in turn."""
-        return cls(parse_nats_url(url), timeout=timeout)
+    def __init__(self, url: str, *, timeout: float) -> None:
+        """``url`` has the form ``nats://user:password@host:4222``. Comma-separated hosts are tried in turn."""
+        self._url = parse_nats_url(url)
+        identity = BrokerIdentity("nats", format_addresses(self._url.hosts))
+        super().__init__(f"NATS at {self._url.redacted}", identity, timeout)
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
         """Publish the messages and wait for their outcomes. Messages with the same key are sent one at a time.

@@ -4,7 +4,7 @@ from pillarbox.brokers.rabbitmq.names import check_queues, may_route, queue_of
 from pillarbox.brokers.registry import BrokerAdapter
 
 ADAPTER = BrokerAdapter(
-    publisher="pillarbox.brokers.rabbitmq.publisher:RabbitPublisher.from_url",
+    publisher="pillarbox.brokers.rabbitmq.publisher:RabbitPublisher",
     source="pillarbox.brokers.rabbitmq.source:RabbitSource",
     subscriptions="pillarbox.brokers.rabbitmq.subscriptions:read_subscriptions",
     declare_queues="pillarbox.brokers.rabbitmq.declaring:declare_queues",
