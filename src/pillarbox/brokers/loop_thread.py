@@ -262,14 +262,8 @@ class ThreadedSource(ABC):
         """Return up to ``limit`` received messages. If there are none, or ``limit`` is 0, wait up to ``timeout``."""
         self._raise_if_ended()
 
-        until = time.monotonic() + timeout
         with self._changed:
-            while limit == 0 or not self._buffer:
-                remaining = until - time.monotonic()
-                if remaining <= 0:
-                    return []
-                self._changed.wait(remaining)
-
+            self._changed.wait_for(lambda: limit and self._buffer, timeout)
             messages = [self._buffer.popleft() for _ in range(min(limit, len(self._buffer)))]
             self.buffered_bytes -= sum([len(incoming.body) for incoming in messages])
             return messages
@@ -383,5 +377,4 @@ class ThreadedSource(ABC):
     async def _shut_down(self) -> None:
         if self._serve_task is not None:
             self._serve_task.cancel()
-        if self._serve_task is not None:
             await asyncio.wait([self._serve_task])

@@ -18,6 +18,7 @@ from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
 from pillarbox.brokers.sqs.client import MAX_ENTRIES, Client, RequestError, call_all
+from pillarbox.db.raw_sql import chunked
 from pillarbox.support.process.periodic import ThreadErrors, repeating
 from pillarbox.support.text.logs import get_logger
 
@@ -298,7 +299,7 @@ class HeldMessages:
     ) -> dict[Delivery, RequestError]:
         """Apply a batch operation to any number of messages, and return the failures."""
 
-        def request(chunk: list[Delivery]) -> dict[Delivery, RequestError]:
+        def request(chunk: Sequence[Delivery]) -> dict[Delivery, RequestError]:
             queue = chunk[0].queue
             entries = [{"Id": str(n), "ReceiptHandle": delivery.handle, **fields} for n, delivery in enumerate(chunk)]
             response = self._client.request(operation, queue.name, QueueUrl=queue.url, Entries=entries)
@@ -313,11 +314,7 @@ class HeldMessages:
         for delivery in deliveries:
             by_queue[delivery.queue.url].append(delivery)
 
-        chunks = []
-        for queue_deliveries in by_queue.values():
-            for start in range(0, len(queue_deliveries), MAX_ENTRIES):
-                chunks.append(queue_deliveries[start : start + MAX_ENTRIES])
-
+        chunks = [chunk for of_queue in by_queue.values() for chunk in chunked(of_queue, MAX_ENTRIES)]
         results = call_all([partial(request, chunk) for chunk in chunks], self._timeout)
 
         failures: dict[Delivery, RequestError] = {}

@@ -86,10 +86,7 @@ def _describe_importing_line(error: Exception) -> str:
 
 def _describe_location(error: Exception) -> str:
     """Return the file and line that raised the error, or an empty string if the import system raised it."""
-    traceback = error.__traceback__
-    while traceback is not None and traceback.tb_next is not None:
-        traceback = traceback.tb_next
-
-    if traceback is None or "importlib" in traceback.tb_frame.f_code.co_filename:
+    *_, (frame, line) = walk_tb(error.__traceback__)
+    if "importlib" in frame.f_code.co_filename:
         return ""
-    return f" (at {traceback.tb_frame.f_code.co_filename}:{traceback.tb_lineno})"
+    return f" (at {frame.f_code.co_filename}:{line})"
