@@ -58,9 +58,6 @@ class EffectKey:
     step: str
     aggregate_hash: str | None = field(default=None, compare=False)
 
-    def as_row(self) -> dict[str, str]:
-        return {"effect_id": self.id, "consumer": self.consumer, "event_id": self.event_id, "step": self.step}
-
 
 def hash_aggregate(aggregate_type: str, aggregate_id: str) -> str:
     """Return the value of the column ``aggregate_hash``. Stored rows depend on it, so it must never change."""
@@ -73,18 +70,14 @@ class EffectRecord(NamedTuple):
     state: str
     attempts: int
     token: str
-    age: float
     answer: str | None
     refusal: str | None
     error: str | None
+    age: float
 
 
 def _now_sql(connection: Connection) -> Any:
     return text(dialect_of(connection).now)
-
-
-def _age_sql(connection: Connection) -> Any:
-    return text(dialect_of(connection).seconds_since("started_at"))
 
 
 # Calls
@@ -93,20 +86,14 @@ def _age_sql(connection: Connection) -> Any:
 def find_effect(connection: Connection, effect_id: str) -> EffectRecord | None:
     """Return the effect's stored state, or None if the effect has never started."""
     columns = _columns["state", "attempts", "token", "answer", "refusal", "error"]
-    query = select(*columns, _age_sql(connection)).where(_columns.effect_id == effect_id)
+    age = text(dialect_of(connection).seconds_since("started_at"))
+    query = select(*columns, age).where(_columns.effect_id == effect_id)
     row = connection.execute(query).one_or_none()
     if row is None:
         return None
 
-    return EffectRecord(
-        state=row.state,
-        attempts=row.attempts,
-        token=row.token,
-        age=float(row[-1]),
-        answer=row.answer,
-        refusal=row.refusal,
-        error=row.error,
-    )
+    record = EffectRecord._make(row)
+    return record._replace(age=float(record.age))
 
 
 def find_steps_in_doubt(connection: Connection, consumer: str, event_id: str) -> list[EffectKey]:
@@ -133,7 +120,8 @@ def start_effect(connection: Connection, effect: EffectKey, token: str) -> Effec
         is_this_attempt = existing.token == token and existing.state == "started"
         return None if is_this_attempt else existing
 
-    values = {**effect.as_row(), "state": "started", "attempts": 1, "token": token, "started_at": _now_sql(connection)}
+    key = {"effect_id": effect.id, "consumer": effect.consumer, "event_id": effect.event_id, "step": effect.step}
+    values = {**key, "state": "started", "attempts": 1, "token": token, "started_at": _now_sql(connection)}
     try:
         with connection.begin_nested():
             connection.execute(insert(inbox_effect).values(**values, aggregate_hash=effect.aggregate_hash))
@@ -173,22 +161,19 @@ def complete_effect(
     connection: Connection, effect_id: str, *, answer: str | None = None, refusal: str | None = None
 ) -> EffectRecord:
     """Store the outcome and its time (``finished_at``) unless the effect already has an outcome. Return the row."""
-    connection.execute(
-        update(inbox_effect)
-        .where(_columns.effect_id == effect_id, _columns.state != "done")
-        .values(state="done", answer=answer, refusal=refusal, error=None, finished_at=_now_sql(connection))
-    )
-    record = find_effect(connection, effect_id)
-    assert record is not None
-    return record
+    return _finish(connection, effect_id, answer=answer, refusal=refusal)
 
 
 def refuse_attempt(connection: Connection, effect_id: str, token: str, refusal: str) -> EffectRecord:
     """Store a refusal, unless the effect is done or a later attempt may have had an effect. Return the row."""
+    return _finish(connection, effect_id, _columns.token == token, refusal=refusal)
+
+
+def _finish(connection: Connection, effect_id: str, *conditions: Any, **outcome: str | None) -> EffectRecord:
     connection.execute(
         update(inbox_effect)
-        .where(_columns.effect_id == effect_id, _columns.token == token, _columns.state != "done")
-        .values(state="done", refusal=refusal, error=None, finished_at=_now_sql(connection))
+        .where(_columns.effect_id == effect_id, *conditions, _columns.state != "done")
+        .values(state="done", error=None, finished_at=_now_sql(connection), **outcome)
     )
     record = find_effect(connection, effect_id)
     assert record is not None
