@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import URL, Engine, make_url
@@ -25,40 +26,33 @@ if TYPE_CHECKING:
 log = get_logger("pillarbox.application")
 
 
+@dataclass(eq=False, repr=False)  # A repr would show the URL with its password.
 class EmbeddedRelay:
     """Runs one relay while at least one `running` block is open.
 
-    Args:
+    Attributes:
         configured_database: Returns the database that the application has configured.
         load_config: Returns the configuration of a relay on the given database.
         create_builders: Returns the builders of the published models for that configuration.
-
-    Attributes:
         relay: The relay that is running, or None.
     """
 
-    def __init__(
-        self,
-        configured_database: Callable[[], Database],
-        load_config: Callable[[Database], Config],
-        create_builders: Callable[[Config], list[Builder]],
-    ) -> None:
-        self._configured_database = configured_database
-        self._load_config = load_config
-        self._create_builders = create_builders
-        self._last_engine: Engine | None = None
-        self._warned_about_engine = False
-        self._lock = threading.RLock()
-        self._running_apps: list[Any] = []
-        self._relay_stack = ExitStack()
-        self._relay_url: URL | str | None = None
-        self.relay: Relay | None = None
+    configured_database: Callable[[], Database]
+    load_config: Callable[[Database], Config]
+    create_builders: Callable[[Config], list[Builder]]
+    relay: Relay | None = None
+    _last_engine: Engine | None = None
+    _warned_about_engine: bool = False
+    _lock: threading.RLock = field(default_factory=threading.RLock)
+    _running_apps: list[Any] = field(default_factory=list)
+    _relay_stack: ExitStack = field(default_factory=ExitStack)
+    _relay_url: URL | str | None = None
 
     @property
     def database(self) -> Database:
         """The configured database. In test mode, this is the engine that added the most recent event, if any."""
         if self._last_engine is None or not test_mode.is_enabled():
-            return self._configured_database()
+            return self.configured_database()
         if self._last_engine.dialect.is_async:
             return AsyncEngine(self._last_engine)
         return self._last_engine
@@ -72,7 +66,7 @@ class EmbeddedRelay:
                 # If a test has overridden the database, the configured database may contain real events, which must not
                 # be published. In that case, on_engine_used starts the relay later, on the test's engine.
                 if self.relay is None and not self._has_test_overrides():
-                    self._start_relay(self._configured_database())
+                    self._start_relay(self.configured_database())
 
             yield
         finally:
@@ -104,7 +98,7 @@ class EmbeddedRelay:
             self._warn_if_not_configured(engine)
 
     def _warn_if_not_configured(self, engine: Engine) -> None:
-        configured_url = url_of(self._configured_database())
+        configured_url = url_of(self.configured_database())
         if engine.url.database != make_url(configured_url).database:
             self._warned_about_engine = True
             log.warning(
@@ -118,8 +112,8 @@ class EmbeddedRelay:
 
     def _start_relay(self, database: Database) -> None:
         self._stop_relay()
-        config = self._load_config(database)
-        relay = create_embedded_relay(config, self._create_builders(config))
+        config = self.load_config(database)
+        relay = create_embedded_relay(config, self.create_builders(config))
         # Assign both together, because other threads read them without the lock.
         self.relay, self._relay_url = self._relay_stack.enter_context(relay.running()), url_of(database)
 
