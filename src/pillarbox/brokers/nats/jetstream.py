@@ -46,6 +46,10 @@ class JetStreamApi:
 
         return await self._call(f"list the streams of {subject!r}", request()) or []
 
+    async def destination_streams(self, destination: str) -> set[str]:
+        """Return the streams that store a destination with any routing key, which adds tokens to its subject."""
+        return {*await self.stream_names(destination), *await self.stream_names(f"{destination}.>")}
+
     async def stream_info(self, stream: str) -> StreamInfo | None:
         return await self._call(f"describe the stream {stream!r}", self._client.stream_info(stream))
 

@@ -22,15 +22,9 @@ def read_subscriptions(
 
 
 async def _read_report(api: JetStreamApi, names: list[str], consumers: KnownConsumers) -> SubscriptionReport:
-    async def find_streams(*subjects: str) -> set[str]:
-        stream_names: set[str] = set()
-        for subject in subjects:
-            stream_names.update(await api.stream_names(subject))
-        return stream_names
-
-    # A routing key adds tokens to the destination's subject.
-    streams = {name: await find_streams(name, f"{name}.>") for name in names}
-    consumed_streams = await find_streams(*{source for _, source in consumers})
+    streams = {name: await api.destination_streams(name) for name in names}
+    sources = {source for _, source in consumers}
+    consumed_streams = {stream for source in sources for stream in await api.stream_names(source)}
 
     subscriptions = []
     for stream in sorted(consumed_streams.union(*streams.values())):
