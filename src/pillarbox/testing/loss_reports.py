@@ -5,7 +5,6 @@ from __future__ import annotations
 import warnings
 from collections import deque
 from collections.abc import Iterator
-from typing import NamedTuple
 
 import pytest
 
@@ -13,21 +12,16 @@ from pillarbox.errors import PillarboxError, PillarboxWarning
 from pillarbox.support import lost_events
 
 
-class _Loss(NamedTuple):
-    test_id: str
-    error: PillarboxError
-
-
 class LostEventsPlugin:
     """Collects the losses from all threads, and reports them after a test's function and after its teardown."""
 
     def __init__(self) -> None:
-        self._losses: deque[_Loss] = deque()
+        self._losses: deque[tuple[str, PillarboxError]] = deque()  # each with the ID of its test
 
     @pytest.hookimpl(hookwrapper=True)
     def pytest_runtest_protocol(self, item: pytest.Item) -> Iterator[None]:
         test_id = item.nodeid
-        observer = lost_events.LossObserver(lambda error: self._losses.append(_Loss(test_id, error)))
+        observer = lost_events.LossObserver(lambda error: self._losses.append((test_id, error)))
 
         previous = lost_events.current_observer  # A test can run pytest in its own process.
         lost_events.current_observer = observer

@@ -164,7 +164,7 @@ class GroupMonitor:
         by_id = {member.id: member for member in members}
         now = time.monotonic()
         consumers = sorted({member.consumer for member in members})
-        topics = _topics_of(members)
+        topics = sorted({topic for member in members for topic in member.topics})
 
         is_overdue = lease_expired_sql(database.dialect, with_grace_period=False)
         sql = f"""
@@ -233,10 +233,6 @@ class GroupMonitor:
         _compare_ends(members, rows)
         for member_id, member in by_id.items():
             _compare_group(member, groups[member.consumer], offsets.get(member_id, (0, 0)))
-
-
-def _topics_of(members: Sequence[GroupMember]) -> list[str]:
-    return sorted({topic for member in members for topic in member.topics})
 
 
 @lru_cache(maxsize=32)
