@@ -16,7 +16,7 @@ from sqlalchemy import Connection, Engine, RootTransaction, event
 from sqlalchemy.engine import ExceptionContext
 
 from pillarbox.db.application.borrowing import is_borrowing
-from pillarbox.db.application.transaction_state import driver_of, is_autocommit
+from pillarbox.db.application.transaction_state import driver_of, is_autocommit, roll_back_refused_commit
 from pillarbox.db.drivers.private_sqlalchemy import get_root_engine, listen_while_in_use
 from pillarbox.db.raw_sql import wrapping_driver_errors
 from pillarbox.guards import rules
@@ -145,12 +145,7 @@ def _on_commit(connection: Connection, *xid_and_is_prepared: Any) -> None:
     try:
         _before_commit(connection)
     except BaseException:
-        if connection.invalidated:  # A lost connection has already rolled back.
-            raise
-        if xid_and_is_prepared:  # A connection can commit a two-phase transaction without preparing it first.
-            connection.dialect.do_rollback_twophase(connection, *xid_and_is_prepared)
-        else:
-            connection.dialect.do_rollback(connection.connection)
+        roll_back_refused_commit(connection, *xid_and_is_prepared)
         raise
 
 

@@ -5,12 +5,14 @@ The programs are in ``tests/support/programs/guard_rules.py``.
 
 import json
 import re
+from functools import cache
 from pathlib import Path
 
 import pytest
-from sqlalchemy import NullPool, create_engine
+from sqlalchemy import NullPool, create_engine, text
 
-from pillarbox import errors
+from pillarbox import Event, Outbox, errors, install, sqlite_engine
+from pillarbox.guards import rules
 from pillarbox.guards.rules import RULES
 from tests.support.frameworks.django_example import Project, database, run_script
 from tests.support.paths import ROOT
@@ -79,6 +81,27 @@ def test_each_program_has_the_same_outcome_in_each_place(
         for place in PLACES
         for program, outcome in expect(place, engine.name, driver).items()
     }
+
+
+def test_a_rule_runs_everywhere_unless_it_says_where(monkeypatch: pytest.MonkeyPatch) -> None:
+    engine, seen = sqlite_engine("sqlite://"), []
+    install(engine)
+    trials = [
+        rules.Rule("", "", before_statement=lambda *_, only=only: seen.append(only), only=only)
+        for only in (None, "events", "handler", "sqlite")
+    ]
+    monkeypatch.setattr(rules, "RULES", trials)
+    monkeypatch.setattr(rules, "_select_hooks", cache(rules._select_hooks.__wrapped__))  # noqa: SLF001
+
+    with engine.begin() as connection:
+        seen.clear()
+        connection.execute(text("SELECT 1"))
+        assert seen == [None, "sqlite"]
+
+        Outbox().add(connection, Event({}, type="t"), to="orders")
+        seen.clear()
+        connection.execute(text("SELECT 1"))
+        assert seen == [None, "events", "sqlite"]
 
 
 def test_each_rule_has_an_error_and_either_a_hook_or_a_module() -> None:
