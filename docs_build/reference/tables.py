@@ -92,7 +92,9 @@ def _read_comments() -> dict[str, str]:
     comments = {}
     for node in ast.walk(ast.parse(source)):
         match node:
-            case ast.Call(func=ast.Name(id="Table"), args=[ast.Constant(value=str(name)), *items]):
+            case ast.Call(
+                func=ast.Name(id="_table" | "_table_without_rowid"), args=[ast.Constant(value=str(name)), *items]
+            ):
                 comments[name] = comment(lines, node.lineno)
                 for item in items:
                     match item:
