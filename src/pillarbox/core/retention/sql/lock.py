@@ -6,7 +6,7 @@ If the process dies, the database or the operating system releases the lock.
 
 from __future__ import annotations
 
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from sqlalchemy import Connection, Engine, exc
 
@@ -21,20 +21,12 @@ log = get_logger("pillarbox.retention")
 _LOCK_NUMBER: Final = 0x70696C6C617263  # The base of PostgreSQL's advisory lock key.
 
 
-class PruneLock(Protocol):
-    """A non-blocking lock on pruning one outbox."""
+def create_prune_lock(engine: Engine) -> _SessionLock | _FileLock:
+    """Return the lock for the engine's outbox, without acquiring it.
 
-    def try_acquire(self) -> bool:
-        """Acquire the lock, or confirm that it is still held. Return False if another pruner holds it."""
-        ...
-
-    def release(self) -> None:
-        """Release the lock if it is held."""
-        ...
-
-
-def create_prune_lock(engine: Engine) -> PruneLock:
-    """Return the lock for the engine's outbox, without acquiring it."""
+    Its `try_acquire` acquires the lock, or confirms that it is still held. It returns False at once if another pruner
+    holds it.
+    """
     naming = naming_of(engine)
     queries = dialect_of(engine).advisory_lock(naming, number=_LOCK_NUMBER, name="pillarbox.prune.")
     if queries is None:  # SQLite has no advisory locks.
