@@ -62,12 +62,10 @@ def begin_valid(
 
     valid = [index for index in range(len(messages)) if index not in failures]
     still_unordered = [position for position, index in enumerate(valid) if index in unordered]
-    wait_for_valid: InFlightBatch = _wait_for_nothing
-    if valid:
-        wait_for_valid = begin([messages[index] for index in valid], still_unordered)
+    wait_for_valid = begin([messages[index] for index in valid], still_unordered) if valid else None
 
     def wait_for_all(timeout: float) -> list[Outcome] | None:
-        published = wait_for_valid(timeout)
+        published = wait_for_valid(timeout) if wait_for_valid else []
         if published is None:
             return None
 
@@ -75,7 +73,3 @@ def begin_valid(
         return [outcomes[index] for index in range(len(messages))]
 
     return wait_for_all
-
-
-def _wait_for_nothing(timeout: float) -> list[Outcome]:
-    return []
