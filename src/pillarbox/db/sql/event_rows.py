@@ -36,7 +36,7 @@ _Name = Annotated[str, msgspec.Meta(max_length=MAX_NAME_LENGTH, pattern=r"^[^\0]
 _decode_destinations: Final = msgspec.json.Decoder(list[tuple[_Name, _Name | None]]).decode
 
 PARKED_BY_STATE: Final = KeyIndex("pillarbox_parked", ("id",), "pillarbox_parked_state")
-_EVENTS: Final = KeyIndex("pillarbox_event", ("id",))
+EVENTS: Final = KeyIndex("pillarbox_event", ("id",))
 _RECEIPTS: Final = KeyIndex("pillarbox_receipt", ("id", "destination_no"))
 _ATTEMPTS: Final = KeyIndex("pillarbox_attempt", ("id",))
 _REPAIRS: Final = KeyIndex("pillarbox_repair", ("seq",))
@@ -77,7 +77,7 @@ def read_events(connection: Connection, ids: Sequence[int], *, lock: str = "") -
     columns = f"id, more_destinations, {dialect.byte_length('payload')}"
     events: list[EventSummary] = []
     for chunk in chunked(ids, IDS_PER_STATEMENT):
-        rows = fetch(connection, dialect.select_by_keys(_EVENTS, columns, as_keys(chunk), lock=lock))
+        rows = fetch(connection, dialect.select_by_keys(EVENTS, columns, as_keys(chunk), lock=lock))
         for row_id, more_destinations, size in rows:
             events.append(EventSummary(row_id, count_destinations(more_destinations), size))
 
@@ -127,7 +127,7 @@ def delete_events(connection: Connection, ids: Sequence[int]) -> int:
     if fetch(connection, f"SELECT id FROM pillarbox_attempt WHERE id BETWEEN {min(ids):d} AND {max(ids):d} LIMIT 1"):
         delete_rows(connection, _ATTEMPTS, as_keys(ids))
 
-    return delete_rows(connection, _EVENTS, as_keys(ids))
+    return delete_rows(connection, EVENTS, as_keys(ids))
 
 
 def delete_receipts(connection: Connection, counts: Mapping[int, int]) -> int:

@@ -13,8 +13,8 @@ from typing import Final
 from sqlalchemy import Connection
 
 from pillarbox.brokers.consuming import StoredRecord
+from pillarbox.core.relay.sql.statements import INSERT_RECEIPTS, READY
 from pillarbox.db import clock, modes
-from pillarbox.db.dialects.base import KeyIndex
 from pillarbox.db.raw_sql import fetch
 from pillarbox.db.sql import incidents
 from pillarbox.db.sql.event_rows import delete_rows, read_partition_count
@@ -34,7 +34,6 @@ SNAPSHOT_QUERY: Final = f"SELECT e.* FROM pillarbox_event e WHERE {IS_UNCONFIRME
 VALID_EVENT_ID: Final = re.compile(r"[!-~]{1,36}")
 """Other producers' records may have other IDs, which the database may be unable to compare with an ASCII column."""
 
-_READY: Final = KeyIndex("pillarbox_ready", ("partition_no", "id", "destination_no"))
 _SELECT_DESTINATIONS: Final = """
     SELECT destination FROM pillarbox_ready JOIN pillarbox_event USING (id)
     UNION
@@ -100,16 +99,13 @@ def insert_receipts(connection: Connection, topic: str, records: Sequence[Stored
         "SELECT partition_no, id, destination_no FROM pillarbox_ready"
         f" WHERE partition_no IN ({partition_nos}) AND destination_no = 0 AND id IN ({row_ids})",
     )
-    delete_rows(connection, _READY, sorted(map(tuple, ready_keys)))
+    delete_rows(connection, READY, sorted(map(tuple, ready_keys)))
 
     values = ", ".join(
         f"({row_id:d}, 0, {clock.now(connection)}, 'debezium', 0, {record.partition:d}, {record.offset:d})"
         for row_id, record in sorted(matches.items())
     )
-    connection.exec_driver_sql(
-        "INSERT INTO pillarbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset)"
-        f" VALUES {values}"
-    )
+    connection.exec_driver_sql(f"{INSERT_RECEIPTS} VALUES {values}")
     return len(matches)
 
 

@@ -17,7 +17,8 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, bindparam, text, update
 
-from pillarbox.core.relay.store import EVERY_KEY
+from pillarbox.core.relay.sql.statements import HOLDS, PARKED
+from pillarbox.core.relay.store import EVERY_KEY, OrderingKey
 from pillarbox.core.retention.consumer_delays import Waits
 from pillarbox.db import clock
 from pillarbox.db.dialects import dialect_of
@@ -26,6 +27,7 @@ from pillarbox.db.raw_sql import chunked, fetch, fetch_value
 from pillarbox.db.schema import outbox_hold
 from pillarbox.db.sql.event_rows import (
     DEAD_STATES,
+    EVENTS,
     IDS_PER_STATEMENT,
     PARKED_BY_STATE,
     WAITING_STATES,
@@ -47,12 +49,9 @@ _LONGEST_DELAY: Final = 30 * 365 * 86_400.0  # Databases have no infinite interv
 _KEYS_PER_STATEMENT: Final = 250
 _MAX_READY_ROWS: Final = 500  # `_find_holds_with_ready_rows` reads at most this many rows per partition.
 
-_EVENTS: Final = KeyIndex("pillarbox_event", ("id",))
-_PARKED: Final = KeyIndex("pillarbox_parked", ("partition_no", "key_hash", "id", "destination_no"))
-_PARKED_KEY_COLUMNS: Final = ", ".join(_PARKED.columns)
-_HOLDS: Final = KeyIndex("pillarbox_hold", ("partition_no", "key_hash", "destination_hash"))
+_PARKED_KEY_COLUMNS: Final = ", ".join(PARKED.columns)
 _HOLDS_BY_KEY_HASH: Final = KeyIndex("pillarbox_hold", ("partition_no", "key_hash"))
-_HOLD_KEY_COLUMNS: Final = ", ".join(_HOLDS.columns)
+_HOLD_KEY_COLUMNS: Final = ", ".join(HOLDS.columns)
 _BLOCKS_PARKED_ROWS: Final = (
     "EXISTS (SELECT 1 FROM pillarbox_parked p WHERE p.partition_no = t.partition_no AND p.key_hash = t.key_hash"
     " AND p.destination_hash = t.destination_hash AND p.id <> t.head_id"
@@ -148,14 +147,6 @@ class ParkedKey(NamedTuple):
     destination_no: int
 
 
-class HoldKey(NamedTuple):
-    """The primary key of a hold."""
-
-    partition_no: int
-    key_hash: int
-    destination_hash: int
-
-
 class PrunableDead(NamedTuple):
     """Dead and discarded events that can be deleted, and the rows that belong to them.
 
@@ -171,7 +162,7 @@ class PrunableDead(NamedTuple):
     dangling: list[int]
     parked: list[ParkedKey]
     receipts: dict[int, int]
-    holds: dict[HoldKey, int]
+    holds: dict[OrderingKey, int]
 
 
 def read_oldest_age(connection: Connection) -> float:
@@ -304,7 +295,7 @@ def _find_awaited_ids(connection: Connection, ids: Sequence[int], scope: PruneSc
 
     awaited = set()
     for chunk in chunked(ids, IDS_PER_STATEMENT):
-        rows = fetch(connection, dialect.select_by_keys(_EVENTS, columns, as_keys(chunk)))
+        rows = fetch(connection, dialect.select_by_keys(EVENTS, columns, as_keys(chunk)))
         wait_of = cache(scope.waits.for_destination)
         for row_id, first, more, seconds in rows:
             names = [first, *(destination.name for destination in parse_more_destinations(more) or ())]
@@ -380,10 +371,10 @@ def find_prunable_dead(connection: Connection, ids: Sequence[int], scope: PruneS
 
 def delete_parked(connection: Connection, keys: Sequence[ParkedKey]) -> None:
     """Delete parked rows that `find_prunable_dead` has locked."""
-    delete_rows(connection, _PARKED, keys, _KEYS_PER_STATEMENT)
+    delete_rows(connection, PARKED, keys, _KEYS_PER_STATEMENT)
 
 
-def release_holds(connection: Connection, holds: Sequence[HoldKey]) -> None:
+def release_holds(connection: Connection, holds: Sequence[OrderingKey]) -> None:
     """Release holds that `find_prunable_dead` has locked.
 
     The mode "drain" tells the partition's relay to publish the blocked events, and then to delete the hold.
@@ -392,7 +383,7 @@ def release_holds(connection: Connection, holds: Sequence[HoldKey]) -> None:
         return
 
     statement = update(outbox_hold).values(mode="drain", due_at=text(dialect_of(connection).now))
-    conditions = [outbox_hold.c[name] == bindparam(f"key_{name}") for name in HoldKey._fields]
+    conditions = [outbox_hold.c[name] == bindparam(f"key_{name}") for name in OrderingKey._fields]
     parameters = []
     for hold in holds:
         parameters.append({f"key_{name}": value for name, value in hold._asdict().items()})
@@ -433,7 +424,7 @@ def lock_parked(
     locked: dict[int, set[ParkedKey]] = defaultdict(set)
     all_keys = sorted(key for keys in parked.values() for key in keys)
     for chunk in chunked(all_keys, _KEYS_PER_STATEMENT):
-        sql = dialect_of(connection).select_by_keys(_PARKED, columns, chunk, where=is_dead, lock=scope.lock_clause)
+        sql = dialect_of(connection).select_by_keys(PARKED, columns, chunk, where=is_dead, lock=scope.lock_clause)
         for *values, is_expired in fetch(connection, sql):
             key = ParkedKey(*values)
             if is_expired:
@@ -459,7 +450,7 @@ def _read_expired_receipts(connection: Connection, ids: Sequence[int], scope: Pr
 
 def _check_holds(
     connection: Connection, parked: dict[int, set[ParkedKey]], lock_clause: str
-) -> tuple[set[int], dict[HoldKey, int]]:
+) -> tuple[set[int], dict[OrderingKey, int]]:
     """Find the holds that these dead letters have caused, and lock those that block nothing.
 
     A hold on a whole destination (``EVERY_KEY``) always counts as blocking, because it affects every ordering key.
@@ -477,14 +468,14 @@ def _check_holds(
 
     columns = f"{_HOLD_KEY_COLUMNS}, head_id, CASE WHEN {_BLOCKS_PARKED_ROWS} THEN 1 ELSE 0 END"
     blocking: set[int] = set()
-    candidates: dict[HoldKey, int] = {}
+    candidates: dict[OrderingKey, int] = {}
     for chunk in chunked(sorted(hold_key_prefixes), _KEYS_PER_STATEMENT):
         rows = fetch(connection, dialect.select_by_keys(_HOLDS_BY_KEY_HASH, columns, chunk))
         for *values, head_id, blocks_parked_rows in rows:
             if head_id not in parked:
                 continue
 
-            hold = HoldKey(*values)
+            hold = OrderingKey(*values)
             if blocks_parked_rows or hold.key_hash == EVERY_KEY:
                 blocking.add(head_id)
             else:
@@ -500,15 +491,15 @@ def _check_holds(
     return blocking, releasable
 
 
-def _lock_holds(connection: Connection, holds: Sequence[HoldKey], lock_clause: str) -> set[HoldKey]:
-    locked: set[HoldKey] = set()
+def _lock_holds(connection: Connection, holds: Sequence[OrderingKey], lock_clause: str) -> set[OrderingKey]:
+    locked: set[OrderingKey] = set()
     for chunk in chunked(holds, _KEYS_PER_STATEMENT):
-        sql = dialect_of(connection).select_by_keys(_HOLDS, _HOLD_KEY_COLUMNS, chunk, lock=lock_clause)
-        locked.update(map(HoldKey._make, fetch(connection, sql)))
+        sql = dialect_of(connection).select_by_keys(HOLDS, _HOLD_KEY_COLUMNS, chunk, lock=lock_clause)
+        locked.update(map(OrderingKey._make, fetch(connection, sql)))
     return locked
 
 
-def _find_holds_with_ready_rows(connection: Connection, holds: Collection[HoldKey]) -> set[HoldKey]:
+def _find_holds_with_ready_rows(connection: Connection, holds: Collection[OrderingKey]) -> set[OrderingKey]:
     """Return the holds whose key has ready rows. These are new events that the hold is about to block.
 
     A partition with a long backlog is not searched completely. To be safe, all holds of such a partition are returned.

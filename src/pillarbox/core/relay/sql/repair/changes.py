@@ -17,6 +17,7 @@ from sqlalchemy import Connection, bindparam, delete, insert, select, text, upda
 
 from pillarbox.core.relay.sql.repair import holds
 from pillarbox.core.relay.sql.repair.failures import PAGE_SIZE, FailureRow, iter_failed_rows
+from pillarbox.core.relay.sql.statements import PARKED
 from pillarbox.core.relay.store import OrderingKey, OutageCause
 from pillarbox.db import clock, modes
 from pillarbox.db.dialects import with_index
@@ -40,7 +41,6 @@ from pillarbox.events.partitions import hash_of, key_hash_of, partition_of
 RepairAction = Literal["replay", "retry", "discard", "release", "requeue", "redirect", "cancel"]
 
 _ORPHAN_ERROR: Final = "orphan: the event was not queued and had no receipt (rows deleted by hand?)"
-_PRIMARY_KEY: Final = ("partition_no", "key_hash", "id", "destination_no")
 _AUDITED_COLUMNS: Final = ("id", "destination_no", "attempts", "cause", "error")
 _parked: Final = outbox_parked.c
 
@@ -158,7 +158,7 @@ def _update_rows(
     """Set `values` on the rows that are unchanged, audit the change, and release their holds. Return those rows."""
     statement = (
         update(outbox_parked)
-        .where(*(_parked[name] == bindparam(f"key_{name}") for name in _PRIMARY_KEY))
+        .where(*(_parked[name] == bindparam(f"key_{name}") for name in PARKED.columns))
         .values(destination_hash=bindparam("new_destination_hash"), **values)
     )
 
@@ -174,7 +174,7 @@ def _update_rows(
 
         parameters = []
         for row in locked:
-            row_parameters = {f"key_{name}": getattr(row, name) for name in _PRIMARY_KEY}
+            row_parameters = {f"key_{name}": getattr(row, name) for name in PARKED.columns}
             row_parameters["new_destination_hash"] = ordering_key_of(row).destination_hash
             parameters.append(row_parameters)
         connection.execute(statement, parameters)
@@ -190,7 +190,7 @@ def _lock_unchanged(connection: Connection, rows: Sequence[FailureRow]) -> list[
 
     If two operators replay a dead letter at the same time, it is therefore replayed only once.
     """
-    columns = [_parked[name] for name in _PRIMARY_KEY]
+    columns = [_parked[name] for name in PARKED.columns]
     query = (
         with_index(select(*columns, _parked.state, _parked.error_at), outbox_parked, "pillarbox_parked_state")
         .where(_parked.state.in_({row.state for row in rows}), in_list(_parked.id, {row.id for row in rows}))

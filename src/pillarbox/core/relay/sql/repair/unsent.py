@@ -10,6 +10,7 @@ from sqlalchemy import Connection, bindparam, delete, insert, select, text, upda
 from pillarbox.core.relay.sql.leases import NO_OWNER
 from pillarbox.core.relay.sql.repair import changes as repair_sql
 from pillarbox.core.relay.sql.repair import holds
+from pillarbox.core.relay.sql.statements import PARKED
 from pillarbox.core.relay.store import OrderingKey
 from pillarbox.db import clock, modes
 from pillarbox.db.schema import outbox_hold, outbox_parked, outbox_partition, outbox_ready
@@ -22,8 +23,6 @@ from pillarbox.events.partitions import hash_of
 
 WAITING_TO_SEND: Final = ("PENDING", "RETRY", "HELD")
 """The states of a delivery that a relay publishes as soon as it can."""
-
-_PARKED_KEY: Final = ("partition_no", "key_hash", "id", "destination_no")
 
 
 def revoke_leases(connection: Connection, partition_nos: Iterable[int]) -> dict[int, int]:
@@ -54,8 +53,8 @@ def revoke_leases(connection: Connection, partition_nos: Iterable[int]) -> dict[
 def update_parked(connection: Connection, rows: Sequence[Any], **values: Any) -> None:
     """Set `values` on rows of `pillarbox_parked`. Each of `rows` has the columns of the primary key as attributes."""
     if rows:
-        conditions = (outbox_parked.c[name] == bindparam(f"key_{name}") for name in _PARKED_KEY)
-        keys = [{f"key_{name}": getattr(row, name) for name in _PARKED_KEY} for row in rows]
+        conditions = (outbox_parked.c[name] == bindparam(f"key_{name}") for name in PARKED.columns)
+        keys = [{f"key_{name}": getattr(row, name) for name in PARKED.columns} for row in rows]
         connection.execute(update(outbox_parked).where(*conditions).values(**values), keys)
 
 
