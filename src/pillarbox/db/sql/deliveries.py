@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import ColumnElement, Connection, func, literal_column, null, or_, select, type_coerce, union_all
+from sqlalchemy import Connection, func, literal_column, null, or_, select, type_coerce, union_all
 
 from pillarbox.db import clock
 from pillarbox.db.dialects import with_index
@@ -21,7 +21,7 @@ from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import outbox_event, outbox_parked, outbox_ready, outbox_receipt
 from pillarbox.db.sql.backlog import PARKED_STATES
 from pillarbox.db.sql.event_rows import find_existing_ids, read_partition_count
-from pillarbox.db.sql.events import EventRow, get_by_row_ids, in_range, read_first_event_from
+from pillarbox.db.sql.events import EventRow, get_by_row_ids, in_range, in_window, read_first_event_from
 from pillarbox.db.sql.states import STATE_NAMES, EventState
 from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import PARTITIONS
@@ -215,9 +215,6 @@ def _read_delivery_rows(connection: Connection, row_ids: Sequence[int]) -> Itera
 
 
 def _select_delivery_rows(row_ids: Sequence[int], partitions: int) -> Any:
-    def matches(column: ColumnElement[int]) -> ColumnElement[bool]:
-        return in_range(column, row_ids) if isinstance(row_ids, range) else column.in_(row_ids)
-
     parked = outbox_parked.c
     receipt = outbox_receipt.c
     ready = outbox_ready.c
@@ -225,12 +222,12 @@ def _select_delivery_rows(row_ids: Sequence[int], partitions: int) -> Any:
     no_receipt = (type_coerce(null(), column.type).label(column.name) for column in receipt_columns)
     parked_rows = select(
         parked.id, parked.destination_no, parked.state, parked.error_at, parked.due_at, parked.error, *no_receipt
-    ).where(parked.state.in_(PARKED_STATES), matches(parked.id))
+    ).where(parked.state.in_(PARKED_STATES), in_window(parked.id, row_ids))
     receipt_rows = select(
         receipt.id, receipt.destination_no, literal_column("'SENT'"), receipt.sent_at, null(), null(), *receipt_columns
-    ).where(matches(receipt.id))
+    ).where(in_window(receipt.id, row_ids))
     ready_rows = select(ready.id, ready.destination_no, literal_column("'PENDING'"), *[null()] * 6).where(
-        ready.partition_no.in_(range(partitions)), matches(ready.id)
+        ready.partition_no.in_(range(partitions)), in_window(ready.id, row_ids)
     )
     return union_all(
         with_index(parked_rows, outbox_parked, "pillarbox_parked_state"),

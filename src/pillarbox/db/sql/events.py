@@ -189,7 +189,7 @@ def search_window(
     order = _event.id if ascending else _event.id.desc()
     query = with_index(query, outbox_event).order_by(order).limit(limit)
     if criteria.error is None:
-        return _fetch_events(connection, query.where(_in_window(_event.id, window)))
+        return _fetch_events(connection, query.where(in_window(_event.id, window)))
 
     # Use two queries instead of a join. With a join, PostgreSQL would scan all events to avoid a sort.
     failed_ids = sorted(_find_row_ids_with_error(connection, criteria.error, window), reverse=not ascending)
@@ -216,7 +216,7 @@ def _find_row_ids_with_error(connection: Connection, substring: str, window: Seq
     """Search the current errors, and the earlier ones in `pillarbox_attempt` and `pillarbox_repair`."""
 
     def search(table: Table, index: str) -> Select[Any]:
-        conditions = _in_window(table.c.id, window), table.c.error.contains(substring, autoescape=True)
+        conditions = in_window(table.c.id, window), table.c.error.contains(substring, autoescape=True)
         return with_index(select(table.c.id).where(*conditions), table, index)
 
     query = union_all(
@@ -247,7 +247,7 @@ def in_list(column: ColumnElement[int], row_ids: Collection[int]) -> ColumnEleme
     return column.in_(sorted(row_ids)) & column.between(min(row_ids, default=0), max(row_ids, default=0))
 
 
-def _in_window(column: ColumnElement[int], window: Sequence[int]) -> ColumnElement[bool]:
+def in_window(column: ColumnElement[int], window: Sequence[int]) -> ColumnElement[bool]:
     return in_range(column, window) if isinstance(window, range) else column.in_(window)
 
 
