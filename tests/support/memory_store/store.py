@@ -313,7 +313,7 @@ class MemoryStore:
 
             rows_read += 1
             if message is None:
-                dangling.append(DanglingDelivery(key, key_hash, attempts, isolated_attempts))
+                dangling.append(DanglingDelivery(key, key_hash, attempts))
             else:
                 deliveries.append(Delivery(key, key_hash, attempts, isolated_attempts, message))
 
