@@ -135,11 +135,8 @@ def _read_ends(connection: Connection, ranges: Sequence[IndexRange], order: str)
         f" FROM (SELECT id FROM {index_range.from_clause} ORDER BY id {order} LIMIT {index_range.rows_per_end}) e"
         for index, index_range in enumerate(ranges)
     )
-    ends = {}
-    for index, count, min_id, max_id in connection.execute(text(sql)):
-        if count:
-            ends[ranges[index]] = _RangeEnd(count, min_id, max_id)
-    return ends
+    rows = connection.execute(text(sql))
+    return {ranges[index]: _RangeEnd(count, min_id, max_id) for index, count, min_id, max_id in rows if count}
 
 
 def read_destination_backlogs(

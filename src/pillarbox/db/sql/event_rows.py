@@ -88,10 +88,9 @@ def find_existing_ids(connection: Connection, ids: Sequence[int]) -> set[int]:
     """Return the row IDs in ``ids`` that have an event, including events that another transaction has locked."""
     dialect = dialect_of(connection)
     sql = f"SELECT id FROM pillarbox_event{dialect.force_index()} WHERE "
-    existing = set()
+    existing: set[int] = set()
     for chunk in chunked(ids, IDS_PER_STATEMENT):
-        for (row_id,) in fetch(connection, sql + dialect.id_in(chunk)):
-            existing.add(row_id)
+        existing.update(row_id for (row_id,) in fetch(connection, sql + dialect.id_in(chunk)))
     return existing
 
 

@@ -67,20 +67,17 @@ def read_open(connection: Connection, database: str) -> list[OpenGaps]:
         .limit(_MAX_SOURCES)
     )
 
-    gaps = []
-    for consumer, source, first_at, last_at in connection.execute(groups).all():
-        descriptions = _read_descriptions(connection, consumer, source)
-        open_gaps = OpenGaps(
+    return [
+        OpenGaps(
             consumer=consumer,
             source=source,
             first_at=clock.aware(first_at),
             last_at=clock.aware(last_at),
-            descriptions=descriptions,
+            descriptions=_read_descriptions(connection, consumer, source),
             database=database,
         )
-        gaps.append(open_gaps)
-
-    return gaps
+        for consumer, source, first_at, last_at in connection.execute(groups).all()
+    ]
 
 
 def _read_descriptions(connection: Connection, consumer: str, source: str) -> list[str]:

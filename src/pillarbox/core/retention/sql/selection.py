@@ -273,11 +273,8 @@ def find_prunable_sent(
     events = read_events(connection, ids, lock=lock_clause)
     queued = find_queued_ids(connection, ids, scope.partitions)
 
-    finished = []
-    for event in events:
-        has_all_receipts = event.destinations == receipt_counts[event.id]
-        if has_all_receipts and event.id not in queued:
-            finished.append(event)
+    with_all_receipts = [event for event in events if event.destinations == receipt_counts[event.id]]
+    finished = [event for event in with_all_receipts if event.id not in queued]
 
     missing_ids = set(ids) - {event.id for event in events}
     dangling = _find_deleted_ids(connection, missing_ids - queued)
@@ -384,9 +381,7 @@ def release_holds(connection: Connection, holds: Sequence[OrderingKey]) -> None:
 
     statement = update(outbox_hold).values(mode="drain", due_at=text(dialect_of(connection).now))
     conditions = [outbox_hold.c[name] == bindparam(f"key_{name}") for name in OrderingKey._fields]
-    parameters = []
-    for hold in holds:
-        parameters.append({f"key_{name}": value for name, value in hold._asdict().items()})
+    parameters = [{f"key_{name}": value for name, value in hold._asdict().items()} for hold in holds]
     connection.execute(statement.where(*conditions), parameters)
 
 
@@ -483,9 +478,7 @@ def _check_holds(
 
     unused_holds = _lock_holds(connection, sorted(candidates), lock_clause) if lock_clause else set(candidates)
     unused_holds -= _find_holds_with_ready_rows(connection, unused_holds)
-    for hold, head_id in candidates.items():
-        if hold not in unused_holds:
-            blocking.add(head_id)
+    blocking.update(head_id for hold, head_id in candidates.items() if hold not in unused_holds)
 
     releasable = {hold: head_id for hold, head_id in candidates.items() if head_id not in blocking}
     return blocking, releasable
@@ -517,9 +510,5 @@ def _find_holds_with_ready_rows(connection: Connection, holds: Collection[Orderi
 
     row_counts = Counter(partition_no for partition_no, _ in rows)
     ready_keys = set(rows)
-    matching_holds = set()
-    for hold in holds:
-        has_long_backlog = row_counts[hold.partition_no] >= _MAX_READY_ROWS
-        if has_long_backlog or (hold.partition_no, hold.key_hash) in ready_keys:
-            matching_holds.add(hold)
-    return matching_holds
+    too_long = {partition_no for partition_no, count in row_counts.items() if count >= _MAX_READY_ROWS}
+    return {hold for hold in holds if hold.partition_no in too_long or (hold.partition_no, hold.key_hash) in ready_keys}

@@ -65,12 +65,7 @@ def release(connection: Connection, keys: Iterable[OrderingKey]) -> int:
 
 def release_by_head(connection: Connection, heads: Heads, deliveries: Iterable[tuple[OrderingKey, int]]) -> int:
     """Release the locked holds whose head is one of `deliveries`, given as pairs of key and row ID."""
-    blocked = []
-    for key, row_id in deliveries:
-        for hold in _possible_holds(key):
-            if heads.get(hold) == row_id:
-                blocked.append(hold)
-
+    blocked = [hold for key, row_id in deliveries for hold in _possible_holds(key) if heads.get(hold) == row_id]
     return release(connection, blocked)
 
 
