@@ -1,4 +1,4 @@
-"""Writers mix ORM calls, raw SQL, related changes and rollbacks while relays are killed. The copy ends exact."""
+"""Writers mix ORM calls, raw SQL, related changes, public IDs and rollbacks, and relays die. The copy ends exact."""
 
 import random
 import threading
@@ -12,11 +12,13 @@ from sqlalchemy.exc import IntegrityError, OperationalError
 from sqlalchemy.orm import Session
 from sqlalchemy.orm.exc import ObjectDeletedError, StaleDataError
 
-from pillarbox.db.markers import LIVE_PRIORITIES, Priority
+from pillarbox.db.markers import Priority
 from services.waiting import wait_until
 from tests.support.cli.processes import Cli
 from tests.support.databases.migrations import on_databases
-from tests.support.outbox.catalog import APP, Book, Brand, Catalog, Product, Review, Tag
+from tests.support.outbox.catalog import Book, Brand, Catalog, Product, Review, Tag
+from tests.support.outbox.items import APP, Items
+from tests.support.outbox.items import write as write_item
 from tests.support.paths import ROOT, python_path
 
 KEYS = 12
@@ -49,6 +51,7 @@ def test_the_copy_is_exact_after_random_writes_and_crashes(
     database_url: str, tmp_path: Path, seed: int, kills: int
 ) -> None:
     catalog = Catalog(database_url)
+    items = Items(catalog.engine)
     variables = {"CATALOG": database_url, "PILLARBOX_APP": APP, "PYTHONPATH": python_path(ROOT)}
     stopping = threading.Event()
     rng = random.Random(seed)
@@ -64,11 +67,18 @@ def test_the_copy_is_exact_after_random_writes_and_crashes(
                 if own_rng.random() < 0.9:
                     session.commit()
 
-    def read_builder() -> object:
-        return catalog.execute("SELECT builder FROM pillarbox_publication")
+    def keep_changing_public_ids() -> None:
+        own_rng = random.Random(seed)
+        while not stopping.wait(0.02):
+            with suppress(OperationalError):
+                items.execute(write_item(own_rng, items.engine.name))
 
-    with ThreadPoolExecutor(WRITERS) as pool:
+    def read_builder() -> object:
+        return catalog.execute("SELECT builder FROM pillarbox_publication WHERE publication = 'products'")
+
+    with ThreadPoolExecutor(WRITERS + 1) as pool:
         writers = [pool.submit(keep_writing, number) for number in range(WRITERS)]
+        writers.append(pool.submit(keep_changing_public_ids))
         try:
             for _ in range(kills):
                 previous = read_builder()
@@ -77,15 +87,19 @@ def test_the_copy_is_exact_after_random_writes_and_crashes(
                     for _ in range(rng.randint(10, 20)):  # A second builder competes, as a paused relay would.
                         count = len(catalog.events())
                         wait_until(lambda count=count: len(catalog.events()) > count)
-                        catalog.builder.build(rng.choice(LIVE_PRIORITIES))
+                        catalog.builder.build(Priority.LIVE)
+                        items.builder.build(Priority.LIVE)
         finally:
             stopping.set()
         for writer in writers:
             writer.result()
 
-    catalog.builder.build_all([*LIVE_PRIORITIES, Priority.BACKFILL, Priority.FAILED])
+    catalog.builder.build_all([Priority.LIVE, Priority.BACKFILL, Priority.FAILED])
     if catalog.engine.name == "mysql":  # Only there does a cascade need a check.
         catalog.builder.build_all()
     assert catalog.copy() == catalog.rows()
     assert catalog.rows()
+    items.check()  # This finds MySQL's TRUNCATE.
+    items.assert_exact()
+    assert items.events()
     catalog.engine.dispose()

@@ -11,15 +11,12 @@ from pillarbox.db.dialects import MYSQL, POSTGRES, Dialect
 class Priority(IntEnum):
     """Markers with a lower number are built first, and those of one priority in the order of their IDs."""
 
-    DELETED = -1  # Live changes that have taken a key out of the published table. Another row may have it by now.
     LIVE = 0
     BACKFILL = 1
     CHECK = 2  # One marker, with the position of the running check.
     REQUEST = 3  # Requests for another check.
-    FAILED = 4
+    FAILED = 4  # These IDs are hashes of the keys.
 
-
-LIVE_PRIORITIES: Final = (Priority.DELETED, Priority.LIVE)
 
 ROW: Final = ""
 """The source of a marker with a primary key. Most other sources identify a path to a related table."""
@@ -28,12 +25,10 @@ FORCED_ROW: Final = "forced"
 """Like `ROW`, but the row gets an event even if it is unchanged."""
 
 
-def insert_marker_sql(
-    dialect: Dialect, publication: str, priority: Priority, source: str, key: str, error: str = "NULL"
-) -> str:
-    """Return an ``INSERT ... SELECT``, to which the caller can append clauses. The last three arguments are SQL."""
-    columns = "publication, priority, source, row_key, marked_at, error"
-    values = f"'{publication}', {priority:d}, {source}, {key}, {dialect.now}, {error}"
+def insert_marker_sql(dialect: Dialect, publication: str, priority: Priority, source: str, key: str) -> str:
+    """Return an ``INSERT ... SELECT``, to which the caller can append clauses. ``key`` is SQL."""
+    columns = "publication, priority, source, row_key, marked_at"
+    values = f"'{publication}', {priority:d}, '{source}', {key}, {dialect.now}"
     if dialect is POSTGRES:
         return f"INSERT INTO pillarbox_marker ({columns}) SELECT {values}"
 
@@ -47,4 +42,4 @@ def insert_marker_sql(
 
 
 def request_check_sql(dialect: Dialect, publication: str) -> str:
-    return insert_marker_sql(dialect, publication, Priority.REQUEST, "''", "''")
+    return insert_marker_sql(dialect, publication, Priority.REQUEST, ROW, "''")

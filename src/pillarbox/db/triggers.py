@@ -17,7 +17,7 @@ from sqlalchemy.exc import DBAPIError
 
 from pillarbox.db import notify
 from pillarbox.db.dialects import MYSQL, POSTGRES, SQLITE, dialect_of, quote_name
-from pillarbox.db.markers import ROW, Priority, insert_marker_sql, request_check_sql
+from pillarbox.db.markers import Priority, insert_marker_sql, request_check_sql
 from pillarbox.db.naming import Naming, add_prefix
 from pillarbox.db.raw_sql import execute
 
@@ -182,12 +182,10 @@ def drop_triggers(connection: Connection, naming: Naming, publication: str | Non
 _Definitions = Iterator[tuple[KeyColumn, list[str]]]
 
 
-def _mark_sql(connection: Connection, publication: str, watch: Watch, key: str, *, is_old: bool = False) -> str:
+def _mark_sql(connection: Connection, publication: str, watch: Watch, key: str) -> str:
     if watch.source is None:
         return request_check_sql(dialect_of(connection), publication)
-
-    priority = Priority.DELETED if is_old and watch.source == ROW else Priority.LIVE
-    return insert_marker_sql(dialect_of(connection), publication, priority, f"'{watch.source}'", key)
+    return insert_marker_sql(dialect_of(connection), publication, Priority.LIVE, watch.source, key)
 
 
 def _read_schema(connection: Connection, naming: Naming) -> str:
@@ -215,7 +213,7 @@ def _define_for_postgres(connection: Connection, naming: Naming, publication: st
                 new_key := to_jsonb(NEW) ->> '{column_text}';
         END;
         IF old_key IS NOT NULL AND old_key IS DISTINCT FROM new_key THEN
-            {_mark_sql(connection, publication, watch, "old_key", is_old=True)};
+            {_mark_sql(connection, publication, watch, "old_key")};
         END IF;
         IF new_key IS NOT NULL THEN
             {_mark_sql(connection, publication, watch, "new_key")};
@@ -247,7 +245,7 @@ def _define_for_postgres(connection: Connection, naming: Naming, publication: st
 def _define_for_sqlite(connection: Connection, naming: Naming, publication: str, watch: Watch) -> _Definitions:
     column = quote_name(connection, watch.column.name)
     old, new = f"OLD.{column}", f"NEW.{column}"
-    mark_old = f"{_mark_sql(connection, publication, watch, old, is_old=True)} WHERE {old} IS NOT NULL"
+    mark_old = f"{_mark_sql(connection, publication, watch, old)} WHERE {old} IS NOT NULL"
     mark_new = f"{_mark_sql(connection, publication, watch, new)} WHERE {new} IS NOT NULL"
     has_changed = f"{old} IS NOT {new} COLLATE BINARY"
 
@@ -272,8 +270,7 @@ def _define_for_mysql(connection: Connection, naming: Naming, publication: str, 
 
     def mark(row: str) -> str:
         key = f"{row}.{quote_name(connection, watch.column.name)}"
-        insert = _mark_sql(connection, publication, watch, key, is_old=row == "OLD")
-        return f"IF {key} IS NOT NULL THEN {insert}; END IF;"
+        return f"IF {key} IS NOT NULL THEN {_mark_sql(connection, publication, watch, key)}; END IF;"
 
     yield define("INSERT", watch.column, mark("NEW"))
     yield define("UPDATE", watch.column, f"{if_changed(watch.column, mark('OLD'))} {mark('NEW')}")

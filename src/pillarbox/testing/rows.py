@@ -9,11 +9,11 @@ from sqlalchemy.exc import DBAPIError
 
 from pillarbox.core.rows.builder import Builder
 from pillarbox.core.rows.mapped import declared_models
+from pillarbox.core.rows.sql.tables import Tables
 from pillarbox.db.application.borrowing import is_borrowing
 from pillarbox.db.application.transaction_state import is_autocommit
 from pillarbox.db.inspection import has_table
 from pillarbox.db.markers import Priority
-from pillarbox.db.raw_sql import execute
 from pillarbox.errors import UnpublishableWriteError
 from pillarbox.support.process.background_work import is_background_work
 from pillarbox.support.text.logs import get_logger
@@ -36,14 +36,14 @@ def build_before_commit(connection: Connection) -> None:
         return
 
     for models in reversed(list(declared_models.values())):
+        naming = models.naming
         try:
-            if not has_table(connection, "pillarbox_marker", models.naming):
+            if not has_table(connection, "pillarbox_marker", naming):
                 continue
-            names = execute(connection, models.naming("SELECT DISTINCT publication FROM pillarbox_marker")).scalars()
+            waiting = [each for each in models.declarations if Tables(connection, naming, each).find_priorities()]
         except DBAPIError as error:  # The transaction has failed, and the code under test must get its own error.
             _log.warning("the events of published rows are not built: %s", error.orig)
             return
 
-        waiting = models.declarations.keys() & set(names)
         if waiting and not is_autocommit(connection):
             build_events(builder for builder in models.create_builders(connection) if builder.name in waiting)

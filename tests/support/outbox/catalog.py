@@ -14,7 +14,7 @@ from pillarbox.support.config import Config
 from tests.support.outbox.shop import open_engine
 
 APP = "tests.support.outbox.catalog:box"
-ROUTES = {"changed": "rows", "deleted": "rows"}
+ROUTES = dict.fromkeys(["changed", "deleted", "item.changed", "item.deleted"], "rows")
 DEPENDS_ON = ["brand", "tags", "reviews"]
 
 

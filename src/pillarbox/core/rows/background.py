@@ -15,10 +15,11 @@ from typing import Final
 
 from pillarbox.core.rows.builder import Builder
 from pillarbox.core.rows.installation import require_triggers
-from pillarbox.db import clock, triggers
+from pillarbox.core.rows.sql.tables import first_priority_sql
+from pillarbox.db import triggers
 from pillarbox.db.connections import listener
 from pillarbox.db.connections.credentials import Database
-from pillarbox.db.markers import LIVE_PRIORITIES, Priority
+from pillarbox.db.markers import Priority
 from pillarbox.db.outages import OutageTracker
 from pillarbox.db.raw_sql import execute
 from pillarbox.errors import TriggersMissingError
@@ -151,8 +152,7 @@ class BackgroundBuilder:
     def _find_busy(self) -> list[_Schedule]:
         """Return the publications that have markers. An idle relay runs only this statement."""
         ours = self._list_ours()
-        first = "(SELECT priority FROM pillarbox_marker WHERE publication = '{}' ORDER BY priority LIMIT 1)"
-        first_priorities = [first.format(schedule.builder.name) for schedule in ours]
+        first_priorities = [first_priority_sql(schedule.builder.name) for schedule in ours]
         with self._reporting_errors(*ours), self._rows.connect() as connection:
             can_notify = triggers.CAN_NOTIFY_SQL if connection.dialect.name == "postgresql" else "0"
             sql = f"SELECT {can_notify}, {', '.join(first_priorities)}"
@@ -174,18 +174,17 @@ class BackgroundBuilder:
         builder = schedule.builder
         with self._reporting_errors(schedule):
             priorities = builder.find_priorities()
-            live = priorities.intersection(LIVE_PRIORITIES)
-            if live:
-                builder.build(min(live))
+            if Priority.LIVE in priorities:
+                builder.build(Priority.LIVE)
 
             if Priority.FAILED in priorities and time.monotonic() >= schedule.retry_at:
                 schedule.retry_at = self._build_and_pause(builder, Priority.FAILED)
 
-            background = min(priorities - live - {Priority.FAILED}, default=None)
+            background = min(priorities - {Priority.LIVE, Priority.FAILED}, default=None)
             if background is not None and time.monotonic() >= schedule.background_at:
                 schedule.background_at = self._build_and_pause(builder, background)
 
-            if live:
+            if Priority.LIVE in priorities:
                 return 0.0
             if background is not None:
                 return schedule.background_at
@@ -210,27 +209,21 @@ class BackgroundBuilder:
             except TriggersMissingError as error:
                 refusal = error
 
-        with builder.lock() as connection:
-            ages = f"{clock.age(connection, 'seen_at')}, {clock.age(connection, 'checked_at')}"
-            sql = f"SELECT builder, problem, {ages} FROM pillarbox_publication WHERE publication = ?"
-            owner, problem, seen_age, checked_age = builder.execute(connection, sql, builder.name).one()
-
+        interval = builder.publication.declaration.check_every
+        with builder.lock() as tables:
+            owner, problem, seen_age, checked_age = tables.read_claim()
             is_free = owner in (None, self._relay_id) or bool(problem) or abs(seen_age) > _TAKEOVER_SECONDS
             schedule.is_ours = refusal is None and (is_free or is_leader)
             if is_free or schedule.is_ours:
-                sql = f"UPDATE pillarbox_publication SET builder = ?, problem = ?, seen_at = {clock.now(connection)}"
-                arguments = (self._relay_id, refusal and refusal.message, builder.name)
-                builder.execute(connection, f"{sql} WHERE publication = ?", *arguments)
+                tables.claim(self._relay_id, refusal.message if refusal else None)
+
+            is_due = interval is not None and (checked_age is None or abs(checked_age) >= interval)
+            if schedule.is_ours and is_due and not tables.find_priorities() & {Priority.CHECK, Priority.REQUEST}:
+                tables.request_check()
 
         schedule.claim_at = time.monotonic() + (_RENEW_SECONDS if schedule.is_ours else _TAKEOVER_SECONDS)
         if refusal is not None:
             raise refusal
-
-        interval = builder.publication.declaration.check_every
-        is_due = interval is not None and (checked_age is None or abs(checked_age) >= interval)
-        if schedule.is_ours and is_due and not builder.find_priorities() & {Priority.CHECK, Priority.REQUEST}:
-            with builder.lock() as connection:
-                builder.request_check(connection)
 
     def _leave(self) -> None:
         """Let another relay take over without waiting."""
@@ -238,8 +231,7 @@ class BackgroundBuilder:
             if schedule.is_ours:
                 schedule.is_ours = False
                 with self._reporting_errors(schedule), self._rows.begin() as connection:
-                    sql = "UPDATE pillarbox_publication SET builder = NULL WHERE publication = ? AND builder = ?"
-                    schedule.builder.execute(connection, sql, schedule.builder.name, self._relay_id)
+                    schedule.builder.tables(connection).release(self._relay_id)
         self._rows.disconnect()
 
     @contextmanager

@@ -10,6 +10,7 @@ from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError
 
 from pillarbox.core.rows.builder import Builder
+from pillarbox.core.rows.sql.tables import Tables
 from pillarbox.db import triggers
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import MYSQL, POSTGRES, dialect_of
@@ -62,11 +63,10 @@ def _install(builder: Builder, begin: Begin) -> str:
             triggers.drop_trigger(connection, naming, name)
 
     with begin() as connection:
-        builder.request_check(connection)
-        # A builder may hold this row's lock while it waits for a table that the migration has locked.
-        sql = "SELECT 1 FROM pillarbox_publication WHERE publication = ?"
-        if not builder.execute(connection, sql, builder.name).all():
-            builder.register(connection)
+        tables = builder.tables(connection)
+        tables.request_check()
+        if not tables.is_registered():  # A builder may hold that lock, and wait for a table that the migration locks.
+            tables.register()
 
     if skipped:
         return (
@@ -87,12 +87,8 @@ def require_triggers(builder: Builder) -> None:
 def remove_publication(transactions: Transactions, naming: Naming, name: str) -> int | None:
     """Delete a publication's triggers and then its rows. Return the number of triggers, or None if it had neither."""
     count = transactions.write(lambda connection: triggers.drop_triggers(connection, naming, name))
-
-    def delete_rows(connection: Connection) -> int:
-        tables = ("pillarbox_publication", "pillarbox_marker", "pillarbox_ledger")
-        return sum(execute(connection, f"DELETE FROM {table} WHERE publication = ?", name).rowcount for table in tables)
-
-    return count if transactions.write(delete_rows) or count else None
+    rows = transactions.write(lambda connection: Tables(connection, naming, name).delete_all())
+    return count if rows or count else None
 
 
 def _define(builder: Builder, connection: Connection) -> list[Trigger]:
@@ -107,7 +103,7 @@ def _create(builder: Builder, connection: Connection, trigger: Trigger, *, is_li
     """Create or replace a trigger. Other processes may be doing the same."""
     dialect = dialect_of(connection)
     try:
-        builder.request_check(connection)  # The trigger runs as this user. If it could not do this, writes would fail.
+        builder.tables(connection).request_check()  # The trigger runs as this user, so it must be able to do this.
         if dialect is POSTGRES:
             execute(connection, f"SELECT pg_advisory_xact_lock(hashtext('{trigger.name}'))")
         if is_listed or dialect is POSTGRES:

@@ -1,4 +1,13 @@
-"""Build the events of some rows, compare them with ``pillarbox_ledger``, and add those that differ."""
+"""Build the events of some rows, compare them with ``pillarbox_ledger``, and add those that differ.
+
+A copy may know a row by a public ID instead of its primary key. The ledger then stores the row's deletion event, which
+stands for that ID, and three rules keep the copy exact:
+
+1. If a row gets another ID, its stored deletion is published before its new event.
+2. If another row has the ID of a published deletion, that row is published again.
+3. An ID must not pass between rows that have their default ordering keys, because their events could arrive in any
+   order. To notice this, a *tombstone* in the ledger stands for each such deletion until its event is pruned.
+"""
 
 from __future__ import annotations
 
@@ -6,82 +15,45 @@ import base64
 import json
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime
-from functools import cached_property
 from itertools import groupby
 from typing import Any, Final, NamedTuple
-from uuid import UUID
 
 import msgspec
-from sqlalchemy import Connection
 
 from pillarbox.core.outbox.drafts import MAX_TRANSACTION_BYTES, SizeLimits
 from pillarbox.core.rows.publication import Publication, RowDatabase
-from pillarbox.db.dialects import POSTGRES, dialect_of
-from pillarbox.db.markers import LIVE_PRIORITIES, Priority
-from pillarbox.db.raw_sql import encode_json, execute, placeholders
+from pillarbox.core.rows.sql.tables import Entry, Tables
+from pillarbox.db.markers import FORCED_ROW, Priority
 from pillarbox.db.triggers import digest
 from pillarbox.errors import UnpublishableWriteError
 from pillarbox.events.destination import Destination
-from pillarbox.events.event import Event, as_event, get_event_type, to_message
+from pillarbox.events.event import Event, as_event, get_event_type
 from pillarbox.events.types import find_aggregate
 from pillarbox.support.text.logs import get_logger
 
 log = get_logger("pillarbox.rows")
 
 _NO_LIMITS: Final = SizeLimits(MAX_TRANSACTION_BYTES, None, MAX_TRANSACTION_BYTES)
-_NOWHERE: Final = Destination("", None)
-_NO_ID: Final = UUID(int=0)
-_NO_TIME: Final = datetime(2000, 1, 1, tzinfo=UTC)
-
-# psycopg needs much less time for one JSON parameter than for many parameters, or for arrays.
-# With outdated statistics, PostgreSQL would answer a list of keys by scanning the whole publication.
-_FIND_ON_POSTGRES: Final = """
-    ctid = ANY(ARRAY(
-        SELECT (SELECT ctid FROM pillarbox_ledger WHERE publication = ? AND row_key = wanted.value)
-        FROM json_array_elements_text(CAST(CAST(? AS text) AS json)) AS wanted
-    ))
-"""
-_UPSERT_ON_POSTGRES: Final = """
-    INSERT INTO pillarbox_ledger (publication, row_key, digest, event_id, deletion)
-    SELECT CAST(? AS text), key, value ->> 0, value ->> 1, value ->> 2 FROM jsonb_each(CAST(CAST(? AS text) AS jsonb))
-    ON CONFLICT (publication, row_key)
-    DO UPDATE SET digest = excluded.digest, event_id = excluded.event_id, deletion = excluded.deletion
-"""
-_SELECT_LATER_EVENTS: Final = """
-    SELECT DISTINCT own.event_id, later.event_type
-    FROM pillarbox_event own
-    JOIN pillarbox_event later ON later.event_key = own.event_key AND later.id > own.id
-    WHERE own.event_id IN ({})
-"""
-
-
-class Entry(NamedTuple):
-    """A row of the ledger."""
-
-    digest: str
-    event_id: str
-    deletion: str | None
+_EMPTY_PAYLOADS: Final = (b"", b"{}", b"null")  # With these, only the ordering key can name the row.
+_OTHER_KEY: Final = "9" * 32  # This is a valid integer, text and UUID.
+_HALF: Final = 16  # A `deletion_digest` hashes what the event is about, and then all that it says.
 
 
 class Change(NamedTuple):
-    """An event to add. ``entry`` is None for a deletion, and ``to`` is None for the event type's destinations."""
+    """An event to add, and the row's new entry. A deletion has the old one. ``to`` defaults to the type's route."""
 
     key: str
     event: Event[Any]
-    entry: Entry | None
+    entry: Entry
     to: tuple[Destination, ...] | None = None
 
 
 @dataclass(slots=True)
 class Differences:
-    """How some rows differ from the ledger. Keys are given as text.
+    """How some rows differ from the ledger. ``entries`` has those of which only the deletion event has changed."""
 
-    Attributes:
-        entries: The rows whose event is the same, but whose stored deletion event is outdated.
-    """
-
-    changes: list[Change] = field(default_factory=list)
+    deletions: list[Change] = field(default_factory=list)
+    changes: dict[str, Change] = field(default_factory=dict)
     entries: dict[str, Entry] = field(default_factory=dict)
     failures: dict[str, Exception] = field(default_factory=dict)
 
@@ -89,121 +61,118 @@ class Differences:
 class Ledger:
     """One publication's ledger, during a transaction. `apply` needs the publication's lock."""
 
-    def __init__(self, database: RowDatabase, publication: Publication, connection: Connection) -> None:
+    def __init__(self, database: RowDatabase, publication: Publication, tables: Tables) -> None:
         self._database = database
         self._publication = publication
-        self._connection = connection
+        self._tables = tables
 
-    def compare(
-        self, keys: Sequence[Any], *, forced: Collection[Any] = (), priority: Priority = Priority.CHECK
-    ) -> Differences:
-        """Read the rows of keys with this priority, and build their events. The rows in ``forced`` count as changed."""
+    def compare(self, keys: Sequence[Any], *, forced: Collection[Any] = (), is_live: bool = False) -> Differences:
+        """Read these rows, and build their events. The rows in ``forced`` count as changed."""
         differences = Differences()
         if not keys:
             return differences
 
-        entries = self._read_entries([str(key) for key in keys])
+        entries = self._tables.read_entries([str(key) for key in keys])
         unchanged = {}
-        with self._publication.load(self._connection, keys) as rows:
+        with self._publication.load(self._tables.connection, keys) as rows:
             with_deletion = bool(rows) and not self._needs_only_key(keys[0])
             for key in keys:
                 text = str(key)
                 old = entries.get(text)
-                change = None
                 try:
-                    if key in rows:
-                        change = self._build(key, rows[key], with_deletion=with_deletion)
-                    else:
-                        change = self._build_deletion(key, old)
+                    change = self._build(text, rows[key], with_deletion=with_deletion) if key in rows else None
+                    if change is None or (old and self._has_other_id(rows[key], old, change.entry)):
+                        differences.deletions += self._build_deletion(key, old)
                 except self._publication.DATABASE_ERRORS:  # The transaction may be unusable.
                     raise
                 except Exception as error:  # noqa: BLE001 - `to_event` can raise anything, and the caller records it.
                     differences.failures[text] = error
-
-                # A copy may know the key's earlier row by another column, such as a public ID.
-                stored = old.deletion if old is not None and key in rows else None
-                is_same = change is not None and change.entry is not None and change.entry.deletion == stored
-                if stored is not None and not is_same and (priority is Priority.DELETED or key in self._deleted_keys):
-                    differences.changes.append(_decode(text, stored))
-                    old = None
+                    continue
 
                 if change is None:
                     continue
-                if change.entry is None or old is None or change.entry.digest != old.digest or key in forced:
-                    differences.changes.append(change)
+                if old is None or change.entry.digest != old.digest or key in forced:
+                    differences.changes[text] = change
                 elif change.entry.deletion != old.deletion:
-                    differences.entries[text] = old._replace(deletion=change.entry.deletion)
-                else:
+                    differences.entries[text] = change.entry._replace(event_id=old.event_id)
+                elif is_live:
                     unchanged[old.event_id] = key, change
 
-            if priority in LIVE_PRIORITIES and unchanged:
-                differences.changes += self._find_overwritten(unchanged)
+            # Other code, or an earlier release, may have published a state that a row had only between two builds.
+            for event_id, later_type in self._tables.find_later_events(unchanged):
+                key, change = unchanged[event_id]
+                own_events = (change, *self._build_deletion(key, change.entry))
+                if later_type in {get_event_type(each.event).name for each in own_events}:
+                    differences.changes[change.key] = change
 
+        self._refuse_unordered_ids(differences, entries)
         return differences
 
-    @cached_property
-    def _deleted_keys(self) -> set[Any]:
-        """The keys whose deletion still has a marker. Read after the rows, they include each one that those reflect."""
-        sql = f"SELECT row_key FROM pillarbox_marker WHERE publication = ? AND priority = {Priority.DELETED:d}"
-        return set(map(self._publication.parse_key, self._execute(sql, self._publication.name).scalars()))
-
-    def _find_overwritten(self, unchanged: dict[str, tuple[Any, Change]]) -> list[Change]:
-        """Return the unchanged rows for which other code has added a later event, given the ID of the ledger's event.
-
-        Such code, or an earlier release, may have published a state that the row had only between two builds.
-        """
-        overwritten = {}
-        for event_id, later_type in self._execute(
-            _SELECT_LATER_EVENTS.format(placeholders(unchanged)), *unchanged
-        ).all():
-            key, change = unchanged[event_id]
-            own_events = (change, self._build_deletion(key, change.entry))
-            if later_type in {get_event_type(each.event).name for each in own_events if each}:
-                overwritten[event_id] = change
-        return list(overwritten.values())
-
     def apply(self, differences: Differences) -> None:
-        """Add the events, and record them in the ledger."""
-        entries = dict(differences.entries)
-        deleted = []
-        for to, group in groupby(differences.changes, key=lambda change: change.to):
-            changes = list(group)
-            event_ids = self._database.add_all(self._connection, [change.event for change in changes], to)
-            for change, event_id in zip(changes, event_ids, strict=True):
-                if change.entry is None:
-                    deleted.append(change.key)
-                else:
-                    entries[change.key] = Entry(change.entry.digest, event_id, change.entry.deletion)
+        """Add the deletions and then the other events, and record them in the ledger."""
+        deleted = self._add(differences.deletions)
+        entries = self._add(differences.changes.values())
+        self._tables.delete_entries(list(deleted))
+        self._tables.write_entries(differences.entries | entries)
 
-        name = self._publication.name
-        if deleted:
-            self._execute_for_keys("DELETE FROM pillarbox_ledger", deleted)
+        tombstones = {}
+        holders: set[str] = set()
+        for deletion in differences.deletions:
+            if public_id := deletion.entry.deletion_digest:
+                # Several rows can be about one thing, such as an order. Then only an equal deletion has the same ID.
+                found = self._tables.find_holders(public_id[:_HALF])
+                holders.update(found if len(found) < 2 else self._tables.find_holders(public_id))
+                if self._has_default_key(deletion):
+                    event_id = deleted[deletion.key].event_id
+                    tombstones[event_id] = Entry("", event_id, deletion.key, public_id)
 
-        if entries and dialect_of(self._connection) is POSTGRES:
-            self._execute(_UPSERT_ON_POSTGRES, name, encode_json(entries))
-        elif entries:
-            rows = ", ".join(["(?, ?, ?, ?, ?)"] * len(entries))
-            values = [value for key, entry in entries.items() for value in (name, key, *entry)]
-            columns = "publication, row_key, digest, event_id, deletion"
-            self._execute(f"REPLACE INTO pillarbox_ledger ({columns}) VALUES {rows}", *values)
+        self._tables.write_entries(tombstones, are_tombstones=True)
+        self._tables.mark(Priority.LIVE, FORCED_ROW, sorted(holders - entries.keys()))
 
-    def read_keys(self, after: str | None, limit: int) -> list[str]:
-        sql = f"""
-            SELECT row_key FROM pillarbox_ledger
-            WHERE publication = ? AND row_key {">=" if after is None else ">"} ?
-            ORDER BY row_key LIMIT {limit:d}
-        """
-        return list(self._execute(sql, self._publication.name, after or "").scalars())
+    def _add(self, changes: Collection[Change]) -> dict[str, Entry]:
+        """Add the events, and return each key's entry with the ID of its event."""
+        event_ids = []
+        for to, group in groupby(changes, key=lambda change: change.to):
+            event_ids += self._database.add_all(self._tables.connection, [change.event for change in group], to)
+        pairs = zip(changes, event_ids, strict=True)
+        return {key: Entry(entry.digest, event_id, *entry[2:]) for (key, _, entry, _), event_id in pairs}
 
-    def _read_entries(self, keys: list[str]) -> dict[str, Entry]:
-        rows = self._execute_for_keys("SELECT row_key, digest, event_id, deletion FROM pillarbox_ledger", keys).all()
-        return {key: Entry(row_digest, event_id, deletion) for key, row_digest, event_id, deletion in rows}
+    def _has_other_id(self, row: Any, old: Entry, new: Entry) -> bool:
+        """Return True if the row's deletion event has changed, unless that event names the row by its primary key."""
+        if not (old.deletion and old.deletion_digest and new.deletion and new.deletion_digest):
+            return False
+        if old.digest == new.digest or old.deletion_digest[_HALF:] == new.deletion_digest[_HALF:]:
+            return False
 
-    def _execute_for_keys(self, sql: str, keys: list[str]) -> Any:
-        name = self._publication.name
-        if dialect_of(self._connection) is POSTGRES:
-            return self._execute(f"{sql} WHERE {_FIND_ON_POSTGRES}", name, encode_json(keys))
-        return self._execute(f"{sql} WHERE publication = ? AND row_key IN ({placeholders(keys)})", name, *keys)
+        with self._publication.replacing_key(row, _OTHER_KEY):
+            other, other_digest = self._encode_deletion(_OTHER_KEY, row)
+        if other_digest[_HALF:] == new.deletion_digest[_HALF:]:
+            return True
+
+        if json.loads(old.deletion)["key"] != json.loads(new.deletion)["key"] == json.loads(other)["key"]:
+            raise UnpublishableWriteError(
+                "Its ordering key has changed, and its deletion event has the primary key. A copy may use either.",
+                fix="If copies use the primary key, order by it. Otherwise leave it out of the deletion event.",
+            )
+        return False
+
+    def _refuse_unordered_ids(self, differences: Differences, entries: dict[str, Entry]) -> None:
+        """Fail each row with its default ordering key that takes the public ID of another row."""
+        takers = {
+            public_id: key
+            for key, change in differences.changes.items()
+            if (public_id := change.entry.deletion_digest) and self._has_default_key(change)
+            if key not in entries or entries[key].deletion_digest != public_id
+        }
+        for public_id, holder in self._tables.find_all_holders(takers):
+            if holder != takers[public_id] and differences.changes.pop(takers[public_id], None):
+                differences.failures[takers[public_id]] = UnpublishableWriteError(
+                    f"The row {holder} had the same deletion event but another ordering key, so a copy could lose it.",
+                    fix="Run resync. Then give both of to_event's events the public ID as Event(key=...).",
+                )
+
+    def _has_default_key(self, change: Change) -> bool:
+        return change.event.key == f"{self._publication.name}:{change.key}"
 
     def _needs_only_key(self, key: Any) -> bool:
         """Return True if a deletion's event can be built without the row. That depends only on the code."""
@@ -214,16 +183,19 @@ class Ledger:
             return False
         return True
 
-    def _build(self, key: Any, row: Any, *, with_deletion: bool) -> Change:
+    def _build(self, key: str, row: Any, *, with_deletion: bool) -> Change:
         event = self._to_event(key, self._publication.describe(row, deleted=False))
-        deletion = None
-        if with_deletion:
-            deletion = self._encode(self._to_event(key, self._publication.describe(row, deleted=True)))
-        return Change(str(key), event, Entry(_hash_contents(event), "", deletion))
+        deletion = self._encode_deletion(key, row) if with_deletion else (None, None)
+        return Change(key, event, Entry(self._hash_contents(event), "", *deletion))
 
-    def _build_deletion(self, key: Any, entry: Entry | None) -> Change | None:
+    def _build_deletion(self, key: Any, entry: Entry | None) -> list[Change]:
+        """Return the deletion, or nothing if it needs the row and the row has had no event."""
         if entry is not None and entry.deletion is not None:
-            return _decode(str(key), entry.deletion)
+            stored = json.loads(entry.deletion)
+            payload = base64.b64decode(stored.pop("payload"))
+            to = tuple(Destination(*destination) for destination in stored.pop("to"))
+            aggregate = stored.pop("aggregate")
+            return [Change(str(key), Event(payload, aggregate=aggregate and tuple(aggregate), **stored), entry, to)]
 
         try:
             returned = self._publication.describe_deleted(key)
@@ -231,9 +203,9 @@ class Ledger:
             if entry is not None:
                 raise
             log.debug("%s %s was deleted before its first event, and has none: %r", self._publication.name, key, error)
-            return None
+            return []
 
-        return Change(str(key), self._to_event(key, returned), None)
+        return [Change(str(key), self._to_event(key, returned), Entry("", ""))]
 
     def _to_event(self, key: Any, returned: object) -> Event[Any]:
         if returned is None:
@@ -252,7 +224,10 @@ class Ledger:
             return event
         return replace(event, key=ordering_key)
 
-    def _encode(self, event: Event[Any]) -> str:
+    def _encode_deletion(self, key: str, row: Any) -> tuple[str, str]:
+        """Return the ``deletion`` and the ``deletion_digest`` of a row's entry."""
+        name = self._publication.name
+        event = self._to_event(key, self._publication.describe(row, deleted=True))
         (draft,) = self._database.drafter.drafts([event], None, _NO_LIMITS)
         message = draft.message
         stored = {
@@ -266,27 +241,16 @@ class Ledger:
             "headers": dict(event.headers or {}),
             "ordered": event.ordered,
         }
-        return json.dumps(stored)
+        contents = (message.aggregate_id, message.key if message.payload in _EMPTY_PAYLOADS else message.payload)
+        subject = message.aggregate_id or (contents if message.key == f"{name}:{key}" else message.key)
+        return json.dumps(stored), digest((name, subject))[:_HALF] + digest(contents)[:_HALF]
 
-    def _execute(self, sql: str, *parameters: object) -> Any:
-        return execute(self._connection, self._database.naming(sql), *parameters)
+    def _hash_contents(self, event: Event[Any]) -> str:
+        """Hash everything that a consumer gets, except the event's ID and time."""
+        try:  # This takes a tenth of the time of a draft, which `add` creates anyway.
+            payload = msgspec.json.encode(event.payload, order="deterministic")
+        except TypeError:  # Such as a Pydantic model or a Protobuf message.
+            payload = self._database.drafter.drafts([event], None, _NO_LIMITS)[0].message.payload
 
-
-def _hash_contents(event: Event[Any]) -> str:
-    """Hash everything that a consumer gets, except the event's ID and time."""
-    try:  # This takes a tenth of the time of `to_message`, which `add` calls anyway.
-        payload = msgspec.json.encode(event.payload, order="deterministic")
-    except TypeError:  # Such as a Pydantic model or a Protobuf message.
-        limit = MAX_TRANSACTION_BYTES
-        payload = to_message(event, _NOWHERE, event_id=_NO_ID, occurred_at=_NO_TIME, max_payload_bytes=limit).payload
-
-    headers = event.headers and sorted(event.headers.items())
-    return digest((*get_event_type(event), event.aggregate, event.key, headers, payload))
-
-
-def _decode(key: str, deletion: str) -> Change:
-    stored = json.loads(deletion)
-    payload = base64.b64decode(stored.pop("payload"))
-    to = tuple(Destination(*destination) for destination in stored.pop("to"))
-    aggregate = stored.pop("aggregate")
-    return Change(key, Event(payload, aggregate=aggregate and tuple(aggregate), **stored), None, to)
+        headers = event.headers and sorted(event.headers.items())
+        return digest((*get_event_type(event), event.aggregate, event.key, headers, payload))

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+import re
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from functools import cached_property
 from typing import Any, Final
@@ -11,22 +12,14 @@ from weakref import WeakValueDictionary
 
 from sqlalchemy import Column, Connection, Dialect, Engine, Table, event, inspect, select, types
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
-from sqlalchemy.orm import (
-    Load,
-    Mapper,
-    ORMExecuteState,
-    Session,
-    make_transient_to_detached,
-    raiseload,
-    with_polymorphic,
-)
-from sqlalchemy.sql import visitors
+from sqlalchemy.orm import Load, Mapper, Session, make_transient_to_detached, raiseload, with_polymorphic
+from sqlalchemy.sql import expression, visitors
 
 from pillarbox.core.outbox.drafts import Drafter
 from pillarbox.core.outbox.outbox import Outbox
 from pillarbox.core.rows.builder import Builder
 from pillarbox.core.rows.installation import install_triggers
-from pillarbox.core.rows.publication import Declaration, Join, Path, Publication, Relation, begin_sql
+from pillarbox.core.rows.publication import TEXTUAL_SQL, Declaration, Join, Path, Publication, begin_sql
 from pillarbox.db.application.transaction_state import is_autocommit
 from pillarbox.db.connections.consumer_engine import is_async_database
 from pillarbox.db.connections.credentials import Database
@@ -133,7 +126,6 @@ class MappedDatabase:
 
 
 class MappedPublication(Publication):
-    SEPARATOR = "."
     ORDERS_BY_AGGREGATE = True
     DATABASE_ERRORS = (DBAPIError,)
 
@@ -143,8 +135,11 @@ class MappedPublication(Publication):
         self._mapper: Mapper[Any] = inspect(declaration.model)
         self._key_column = self._get_primary_key(self._mapper)
         self._attribute = self._mapper.get_property_by_column(self._key_column).key
-        self._tables_read: set[str] = set()
+        self.key_attributes = [self._attribute]
         self._entity = with_polymorphic(declaration.model, "*")
+        self._loads = {"": (self._mapper, Load(self._entity))}  # By the lookup and a dot.
+        self._unloaded: dict[str, tuple[set[str], list[str]]] = {}  # The tables or the lookup that each one needs.
+        self._tables_read: set[str] = set()
         self._options: list[Any] = [raiseload("*")]  # This also overrides the model's own eager loading.
 
         self.key = self._describe_column(self._key_column)
@@ -158,18 +153,23 @@ class MappedPublication(Publication):
                 raise declaration.refuse(
                     f'depends_on has {dependency}. Name each relationship, such as "items.product".'
                 )
+        for prefix, (mapper, option) in self._loads.items():
+            self._forbid_undeclared(prefix, mapper, option)
 
     def _declare(self, lookup: str) -> None:
         mapper = self._mapper
         table = self._key_column.table
         path: Path = ()
-        is_collection = False
+        prefix = ""
         option: Any = Load(self._entity)
         for name in lookup.split("."):
             relationship = mapper.relationships.get(name)
             if relationship is None:
                 known = ", ".join(mapper.relationships.keys()) or "none"
                 raise self.declaration.refuse(f"{mapper.class_.__name__} has no relationship {name!r}. It has {known}.")
+
+            if relationship.lazy in ("dynamic", "write_only"):
+                raise self.declaration.refuse(f"{relationship} cannot be loaded. Use a second one with viewonly=True.")
 
             pairs: list[Any] = list(relationship.local_remote_pairs or ())
             if len(pairs) != (1 if relationship.secondary is None else 2):
@@ -183,17 +183,27 @@ class MappedPublication(Publication):
                 path += (Join(self._describe_column(left), self._describe_column(right)),)
                 table = right.table
 
-            if option is not None and relationship.lazy not in ("dynamic", "write_only"):
-                option = option.selectinload(getattr(self._entity if mapper is self._mapper else mapper.class_, name))
-                self._options.append(option)
-            else:
-                option = None
+            option = option.selectinload(getattr(mapper.class_ if prefix else self._entity, name))
+            self._options.append(option)
+            prefix += f"{name}."
+            mapper, _ = self._loads[prefix] = relationship.mapper, option
+            self.paths += [path, *(path + each for each in self._join_hierarchy(mapper, table))]
 
-            mapper = relationship.mapper
-            is_collection = is_collection or bool(relationship.uselist)
-            self.watch(
-                [path, *(path + each for each in self._join_hierarchy(mapper, table))], is_collection=is_collection
-            )
+    def _forbid_undeclared(self, prefix: str, mapper: Mapper[Any], option: Any) -> None:
+        """Leave out the undeclared relationships, and each ``column_property`` that reads undeclared rows."""
+        for name, relationship in mapper.relationships.items():
+            if f"{prefix}{name}." not in self._loads:
+                self._unloaded.setdefault(f"'{relationship}'", (set(), [prefix + name]))
+
+        for each in mapper.self_and_descendants:
+            owner = each.class_ if prefix else getattr(self._entity, each.class_.__name__, self._entity)
+            for name, attribute in each.column_attrs.items():
+                tables = self.find_unwatched(_find_tables(attribute.columns[0], [own.name for own in each.tables]))
+                if tables and (each is mapper or attribute.parent is each):
+                    if prefix and each is not mapper:  # No option applies to a subclass of a related class.
+                        raise self.refuse_undeclared(tables)
+                    self._options.append(option.defer(getattr(owner, name), raiseload=True))
+                    self._unloaded[f"'{attribute}'"] = tables, []
 
     def _join_hierarchy(self, mapper: Mapper[Any], table: Any) -> list[Path]:
         """Return the joins to the other tables of a class with joined inheritance."""
@@ -265,29 +275,31 @@ class MappedPublication(Publication):
                     fix="Attach that do_orm_execute listener to your sessionmaker instead of the class Session.",
                 )
 
-            event.listen(session, "do_orm_execute", self._record_tables)
-            yield rows
+            event.listen(session, "do_orm_execute", _note_column_load)
+            event.listen(connection, "before_cursor_execute", self._record_tables, named=True)
+            try:
+                yield rows
+            finally:
+                event.remove(connection, "before_cursor_execute", self._record_tables)
 
-    def _record_tables(self, state: ORMExecuteState) -> None:
-        if not state.is_column_load:  # A deferred column belongs to a row that is watched.
-            statement: Any = state.statement
-            for element in visitors.iterate(statement):
-                if isinstance(table := getattr(element, "table", element), Table):
-                    self._tables_read.add(table.name)
+    def _record_tables(self, context: Any, **_: Any) -> None:
+        """Look at the compiled statement, because only that has the subqueries of attributes and the eager joins."""
+        statement = getattr(getattr(context.compiled, "compile_state", None), "statement", None)
+        own = context.execution_options.get("pillarbox_own_tables", ())
+        self._tables_read |= {TEXTUAL_SQL} if statement is None else _find_tables(statement, own)
 
     def describe(self, row: Any, *, deleted: bool) -> object:
         self._tables_read.clear()
         try:
             returned = self.declaration.to_event(row, deleted)
-        except InvalidRequestError as error:  # The message of `raiseload` names the relationship.
-            for lookup, owner, relation in self.walk_relations():
-                is_named = f"'{inspect(owner).relationships[relation.name]}'" in str(error)
-                if is_named and not self.is_declared(lookup):
-                    self.refuse_undeclared((), [lookup])
+        except InvalidRequestError as error:  # The message of `raiseload` names the attribute.
+            for name, needed in self._unloaded.items():
+                if name in str(error):
+                    raise self.refuse_undeclared(*needed) from error
             raise
 
-        if self._tables_read:
-            self.refuse_undeclared(self._tables_read)
+        if self._tables_read and (tables := self.find_unwatched(self._tables_read)):
+            raise self.refuse_undeclared(tables)
         return returned
 
     def describe_deleted(self, key: Any) -> object:
@@ -299,7 +311,25 @@ class MappedPublication(Publication):
         make_transient_to_detached(row)  # Reading any other attribute now raises an error.
         return self.declaration.to_event(row, True)
 
-    def list_relations(self, model: Any) -> Iterator[Relation]:
-        for each in inspect(model).relationships:
-            tables = {table.name for table in (*each.mapper.tables, each.secondary) if isinstance(table, Table)}
-            yield Relation(each.key, each.mapper.class_, tables)
+
+def _note_column_load(state: Any) -> None:
+    if state.is_column_load:  # A deferred column belongs to a row that is watched.
+        state.update_execution_options(pillarbox_own_tables=[table.name for table in state.bind_mapper.tables])
+
+
+def _find_tables(clause: Any, own: Collection[str]) -> set[str]:
+    """Return the tables in which SQL reads anything but one row of the ``own`` tables."""
+    tables = set()
+    for each in visitors.iterate(clause):
+        source = getattr(each, "table", each)
+        if isinstance(source, expression.TableClause) and source.name not in own:
+            tables.add(source.name)
+        elif isinstance(source, expression.Alias):
+            tables |= _find_tables(source.element, ())
+        elif isinstance(each, expression.ScalarSelect):  # Without another table, it reads `own`.
+            tables |= _find_tables(each.element, own) or set(own)
+        elif isinstance(each, expression.TextClause) or (
+            getattr(each, "is_literal", False) and not re.fullmatch(r"[\w*']+", str(each))
+        ):
+            tables.add(TEXTUAL_SQL)
+    return tables

@@ -5,8 +5,8 @@ from __future__ import annotations
 import inspect
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Protocol
 
@@ -22,7 +22,8 @@ if TYPE_CHECKING:  # Every Django process imports this module, so it must not im
     from pillarbox.events.event import Event
 
 DAY: Final = 86_400.0
-_MAX_SUGGESTED_DEPTH: Final = 3
+TEXTUAL_SQL: Final = "textual SQL"
+"""Stands for the tables of a statement that Pillarbox cannot check."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,42 +65,27 @@ class Join(NamedTuple):
 Path = tuple[Join, ...]
 
 
-class Relation(NamedTuple):
-    name: str
-    model: Any
-    tables: set[str]
-
-
 class Publication(ABC):
     """A declaration, resolved to tables and columns.
 
     Attributes:
-        SEPARATOR: Joins the relations in an entry of ``depends_on``.
         ORDERS_BY_AGGREGATE: Whether an event's aggregate is its default ordering key, as it is in ``add``.
         key: The primary key.
+        key_attributes: The attributes in which a row has it.
         paths: The joins from the model's table to each related table that ``to_event`` reads.
         whole_tables: The primary keys of the tables that it reads without a relation.
-        lookups: The relations in ``depends_on``.
     """
 
-    SEPARATOR: ClassVar[str]
     ORDERS_BY_AGGREGATE: ClassVar[bool]
     DATABASE_ERRORS: ClassVar[tuple[type[Exception], ...]]
     key: KeyColumn
+    key_attributes: list[str]
 
     def __init__(self, declaration: Declaration) -> None:
         self.declaration = declaration
         self.name = declaration.name
         self.paths: list[Path] = []
         self.whole_tables: list[KeyColumn] = []
-        self.lookups = [each for each in declaration.depends_on if isinstance(each, str)]
-        self._collection_tables: set[str] = set()
-
-    def watch(self, paths: list[Path], *, is_collection: bool) -> None:
-        """Add a declared relation. A single related row is loaded in advance, so it permits no query of its table."""
-        self.paths += paths
-        if is_collection:
-            self._collection_tables |= {join.right.table for path in paths for join in path}
 
     @abstractmethod
     def parse_key(self, text: str) -> Any:
@@ -125,46 +111,27 @@ class Publication(ABC):
     def describe_deleted(self, key: Any) -> object:
         """Call ``to_event`` for a row that has only its primary key. Raise an exception if it reads more."""
 
-    @abstractmethod
-    def list_relations(self, model: Any) -> Iterator[Relation]: ...
+    @contextmanager
+    def replacing_key(self, row: Any, text: str) -> Iterator[None]:
+        """Give a loaded row another primary key for the block, unnoticed by its ORM."""
+        own = {name: vars(row)[name] for name in self.key_attributes}
+        vars(row).update(dict.fromkeys(own, self.parse_key(text)))
+        try:
+            yield
+        finally:
+            vars(row).update(own)
 
-    def is_declared(self, lookup: str) -> bool:
-        return any(each == lookup or each.startswith(lookup + self.SEPARATOR) for each in self.lookups)
+    def find_unwatched(self, tables: set[str]) -> set[str]:
+        return tables - {column.table for column in self.whole_tables}
 
-    def walk_relations(self, followed: Collection[str] = ()) -> Iterator[tuple[str, Any, Relation]]:
-        """Yield each possible entry of ``depends_on``, shortest first, with its last model and relation."""
-        owners = [("", self.declaration.model)]
-        seen = {self.declaration.model}
-        for prefix, owner in owners:
-            for relation in self.list_relations(owner):
-                lookup = prefix + relation.name
-                yield lookup, owner, relation
-
-                is_near = lookup.count(self.SEPARATOR) < _MAX_SUGGESTED_DEPTH
-                if self.is_declared(lookup) or lookup in followed or (is_near and relation.model not in seen):
-                    seen.add(relation.model)
-                    owners.append((lookup + self.SEPARATOR, relation.model))
-
-    def refuse_undeclared(self, tables: Collection[str], lookups: Iterable[str] = ()) -> None:
-        """Raise PB-211 if ``to_event`` has queried an undeclared table, or followed these relations."""
-        undeclared = set(tables) - self._collection_tables - {column.table for column in self.whole_tables}
-        missing = list(lookups)
-        if not undeclared and not missing:
-            return
-
-        for lookup, _, relation in self.walk_relations(missing):
-            if lookup in missing:
-                undeclared -= relation.tables
-        for lookup, _, relation in self.walk_relations():
-            if relation.tables & undeclared and not self.is_declared(lookup):
-                undeclared -= relation.tables
-                missing.append(lookup)
-
+    def refuse_undeclared(self, tables: Collection[str], lookups: Sequence[str] = ()) -> UndeclaredDependencyError:
+        """Return PB-211 for a ``to_event`` that has queried these tables, and followed these relations."""
         entries = [repr(each) if isinstance(each, str) else each.__name__ for each in self.declaration.depends_on]
-        entries += [*map(repr, missing), *(f"<the model of {table}>" for table in sorted(undeclared))]
-        raise UndeclaredDependencyError(
-            f"to_event of {self.name} reads {', '.join([*missing, *sorted(undeclared)])}, whose changes it would miss.",
-            fix=f"Declare depends_on=[{', '.join(entries)}] (with the mixin, publish_with), and migrate.",
+        entries += [*map(repr, lookups), *(f"<the model of {table}>" for table in sorted(tables))]
+        fix = f"Declare depends_on=[{', '.join(entries)}] (with the mixin, publish_with), and migrate."
+        return UndeclaredDependencyError(
+            f"to_event of {self.name} reads {', '.join([*lookups, *sorted(tables)])}, whose changes it would miss.",
+            fix="Write the query with the ORM, so that its tables are known." if TEXTUAL_SQL in tables else fix,
         )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Any, Final, NoReturn
@@ -11,14 +12,14 @@ import django
 import django.conf
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, Error, connections, models, reset_queries, router, transaction
-from django.db.models import Model, QuerySet
+from django.db.models import Model, Prefetch, QuerySet, prefetch_related_objects
 from django.db.models.expressions import RawSQL
 from sqlalchemy import Connection, Engine
 
 from pillarbox.core.outbox.backfill import BATCH_SIZE, BackfillProgress, run_backfill
 from pillarbox.core.rows.builder import Builder
 from pillarbox.core.rows.installation import install_triggers
-from pillarbox.core.rows.publication import Declaration, Join, Path, Publication, Relation, begin_sql
+from pillarbox.core.rows.publication import TEXTUAL_SQL, Declaration, Join, Path, Publication, begin_sql
 from pillarbox.db.connections.execution_options import CREDENTIALS_OPTION
 from pillarbox.db.markers import FORCED_ROW, Priority
 from pillarbox.db.naming import PLAIN
@@ -37,7 +38,8 @@ if TYPE_CHECKING:
 
 _log = get_logger("pillarbox.rows")
 
-_TABLE_IN_QUERY: Final = re.compile(r'\b(?:FROM|JOIN)\s+(?:[`"]([^`"]+)[`"]|(\w+))', re.IGNORECASE)
+_TABLE_IN_QUERY: Final = re.compile(r'\b(?:FROM|JOIN)\s+(?:[`"]?\w+[`"]?\.)?(?:[`"]([^`"]+)[`"]|(\w+))', re.IGNORECASE)
+_RELATION_IN_QUERY: Final = re.compile(r"'depends_on (\w+)'")
 _CONTENT_TYPES: Final = "django_content_type"  # Django caches these rows, and only migrations change them.
 
 
@@ -97,7 +99,7 @@ class _MarkedRows:
     def publish(self, keys: Sequence[Any], *, skip_locked: bool) -> Sequence[Any]:
         with self._builders[0].database.begin() as connection:
             for builder in self._builders:
-                builder.mark(connection, Priority.BACKFILL, FORCED_ROW, [str(key) for key in keys])
+                builder.tables(connection).mark(Priority.BACKFILL, FORCED_ROW, [str(key) for key in keys])
         return keys
 
 
@@ -186,7 +188,6 @@ class _DjangoDatabase:
 
 
 class _ModelPublication(Publication):
-    SEPARATOR = "__"
     ORDERS_BY_AGGREGATE = False
     DATABASE_ERRORS = (Error,)
 
@@ -194,11 +195,14 @@ class _ModelPublication(Publication):
         super().__init__(declaration)
         self._model = declaration.model
         self._alias = alias
-        self._queries: list[str] = []
+        self._relations: dict[str, tuple[Any, list[str]]] = {}  # The field and the tables of each declared lookup.
+        self._undeclared: dict[str, str] = {}  # The relation whose query has read each table, or an empty string.
+        self._read_in_advance: dict[str, str] = {}
         self._is_row_deleted = False
+        self._model_tables = {_split_table(each)[1] for each in apps.get_models(include_auto_created=True)}
 
         meta = self._model._meta
-        self._key_names = [field.attname for field in meta.concrete_fields if field.primary_key]
+        self.key_attributes = [field.attname for field in meta.concrete_fields if field.primary_key]
         self.key = self._describe_column(meta.pk)
         self.paths += self._join_parents(self._model)
         for dependency in declaration.depends_on:
@@ -215,8 +219,8 @@ class _ModelPublication(Publication):
     def _declare(self, lookup: str) -> None:
         model = self._model
         path: Path = ()
-        is_collection = False
-        for name in lookup.split("__"):
+        names = lookup.split("__")
+        for depth, name in enumerate(names, start=1):
             fields = _find_relations(model)
             if name not in fields:
                 known = ", ".join(fields) or "none"
@@ -224,10 +228,13 @@ class _ModelPublication(Publication):
                     f"{model.__name__} has no relation {name!r} to one model. It has {known}."
                 )
 
-            path += self._join(_list_steps(model, fields[name]))
+            joins = self._join(_list_steps(model, fields[name]))
             model = fields[name].related_model
-            is_collection = is_collection or fields[name].one_to_many or fields[name].many_to_many
-            self.watch([path, *(path + each for each in self._join_parents(model))], is_collection=is_collection)
+            parents = self._join_parents(model)
+            path += joins
+            self.paths += [path, *(path + each for each in parents)]
+            tables = [join.right.table for join in (*joins, *(each[-1] for each in parents))]
+            self._relations["__".join(names[:depth])] = fields[name], tables
 
     def _join_parents(self, model: Any) -> list[Path]:
         meta = model._meta.concrete_model._meta
@@ -256,10 +263,8 @@ class _ModelPublication(Publication):
                 f"The key {field} is a {type(target).__name__}. Use an integer, text or a UUID."
             )
 
-        schema, _, table = field.model._meta.db_table.rpartition('"."')  # Some projects write '"schema"."table"'.
-        return KeyColumn(
-            table.strip('"'), field.column, isinstance(target, models.IntegerField), schema.strip('"') or None
-        )
+        schema, table = _split_table(field.model)
+        return KeyColumn(table, field.column, isinstance(target, models.IntegerField), schema)
 
     def parse_key(self, text: str) -> Any:
         return self._model._meta.pk.to_python(text)
@@ -281,52 +286,88 @@ class _ModelPublication(Publication):
 
     @contextmanager
     def load(self, connection: Connection, keys: Sequence[Any]) -> Iterator[dict[Any, Any]]:
-        rows = {row.pk: row for row in self._select(keys).prefetch_related(*self.lookups)}
+        rows = list(self._select(keys))
         with connections[self._alias].execute_wrapper(self._record_query):
-            yield rows
+            self._undeclared = {}
+            prefetch_related_objects(rows, *self._list_prefetches(""))
+            self._read_in_advance = self._undeclared  # A manager's filters and annotations can join any table.
+            yield {row.pk: row for row in rows}
+
+    def _list_prefetches(self, parent: str) -> Iterator[Any]:
+        """Load only the declared relations. Each names itself in its SQL, and so in that of ``tags.filter(...)``."""
+        for lookup, (field, _) in self._relations.items():
+            prefix, _, name = lookup.rpartition("__")
+            if prefix == parent:
+                meta = field.related_model._meta
+                manager = meta.default_manager if field.one_to_many or field.many_to_many else meta.base_manager
+                rows = manager.extra(where=[f"'depends_on {lookup}' <> ''"]).select_related(None).defer(None)
+                yield Prefetch(name, rows.prefetch_related(None).prefetch_related(*self._list_prefetches(lookup)))
 
     def _record_query(self, execute: Any, sql: str, *arguments: Any) -> Any:
+        """Note the tables that a query reads more often than the relation that it names explains."""
         if self._is_row_deleted:
             _refuse_read()
-        self._queries.append(sql)
+
+        names = (quoted or plain for quoted, plain in _TABLE_IN_QUERY.findall(sql))
+        counts = Counter(name for name in names if name in self._model_tables) or Counter([TEXTUAL_SQL])
+        start = ""
+        for start in _RELATION_IN_QUERY.findall(sql):
+            for lookup, (_, tables) in self._relations.items():
+                counts -= Counter(tables if f"{lookup}__".startswith(f"{start}__") else ())
+        self._undeclared |= dict.fromkeys(self.find_unwatched(counts.keys() - {_CONTENT_TYPES}), start)
         return execute(sql, *arguments)
 
     def describe(self, row: Any, *, deleted: bool) -> object:
-        self._queries.clear()
+        self._undeclared = dict(self._read_in_advance)
         returned = self.declaration.to_event(row, deleted)
-        if self._queries:
-            named = {quoted or plain for sql in self._queries for quoted, plain in _TABLE_IN_QUERY.findall(sql)}
-            tables = {model._meta.db_table for model in apps.get_models(include_auto_created=True)} - {_CONTENT_TYPES}
-            followed = dict.fromkeys(each for each in self._list_followed(row, "", [row]) if not self.is_declared(each))
-            self.refuse_undeclared(named & tables, followed)
+        if self._undeclared:
+            raise self._suggest_relations(row, dict(self._undeclared))
         return returned
 
-    def _list_followed(self, row: Any, prefix: str, visited: list[Any]) -> Iterator[str]:
-        """Yield the single relations that are loaded, also behind declared collections. Their table may be declared."""
+    def _suggest_relations(self, row: Any, reads: dict[str, str]) -> Exception:
+        """Return PB-211 with the relations that were followed, and the nearest one to each remaining table."""
+        missing = {name: table for name, table in self._list_followed(row, "", [row]) if name not in self._relations}
+        watched = {table for _, tables in self._relations.values() for table in tables}
+        explained = set(missing.values())
+        owners = [("", self._model)]
+        for prefix, owner in owners:
+            for name, field in _find_relations(owner).items():
+                lookup, table = prefix + name, field.related_model._meta.db_table
+                is_read = table in reads.keys() - explained and lookup.startswith(reads[table])
+                if is_read and lookup not in self._relations and not (prefix and table in watched and not reads[table]):
+                    missing[lookup] = table
+                    explained |= {step.to_opts.db_table for step in field.path_infos}
+                if lookup in self._relations or lookup in missing:
+                    owners.append((f"{lookup}__", field.related_model))
+        return self.refuse_undeclared(reads.keys() - explained, list(missing))
+
+    def _list_followed(self, row: Any, prefix: str, visited: list[Any]) -> Iterator[tuple[str, str]]:
+        """Yield the single relations that are loaded, also behind declared collections, with their tables."""
         for name, field in _find_relations(type(row)).items():
             lookup = prefix + name
             if field.one_to_many or field.many_to_many:
-                for item in getattr(row, name).all() if self.is_declared(lookup) else ():  # These rows are prefetched.
-                    yield from self._list_followed(item, lookup + self.SEPARATOR, [*visited, item])
+                for item in getattr(row, name).all() if lookup in self._relations else ():  # These rows are prefetched.
+                    yield from self._list_followed(item, f"{lookup}__", [*visited, item])
             elif field.is_cached(row) and field.related_model._meta.db_table != _CONTENT_TYPES:
                 related = field.get_cached_value(row)
                 is_parent = getattr(field.remote_field, "parent_link", False)
                 if related is not None and not is_parent and not any(related is each for each in visited):
-                    yield lookup
-                    yield from self._list_followed(related, lookup + self.SEPARATOR, [*visited, related])
+                    yield lookup, related._meta.db_table
+                    yield from self._list_followed(related, f"{lookup}__", [*visited, related])
 
     def describe_deleted(self, key: Any) -> object:
         self._is_row_deleted = True
         try:
-            row = self._model.from_db(self._alias, self._key_names, [key] * len(self._key_names))
+            row = self._model.from_db(self._alias, self.key_attributes, [key] * len(self.key_attributes))
             row.refresh_from_db = _refuse_read  # Django calls it to load a deferred field.
             return self.declaration.to_event(row, True)
         finally:
             self._is_row_deleted = False
 
-    def list_relations(self, model: Any) -> Iterator[Relation]:
-        for name, field in _find_relations(model).items():
-            yield Relation(name, field.related_model, {step.to_opts.db_table for step in field.path_infos})
+
+def _split_table(model: Any) -> tuple[str | None, str]:
+    schema, _, table = model._meta.db_table.rpartition('"."')  # Some projects write '"schema"."table"'.
+    return schema.strip('"') or None, table.strip('"')
 
 
 def _find_target(field: Any) -> Any:

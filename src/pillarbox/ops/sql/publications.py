@@ -9,7 +9,7 @@ from sqlalchemy import Connection, select
 
 from pillarbox.db.clock import aware
 from pillarbox.db.inspection import has_table
-from pillarbox.db.markers import LIVE_PRIORITIES, Priority
+from pillarbox.db.markers import Priority
 from pillarbox.db.schema import outbox_marker, outbox_publication
 
 MAX_FAILURES: Final = 100
@@ -44,7 +44,7 @@ def read_publications(connection: Connection) -> list[PublicationFacts]:
         first = markers.add_columns(marker.marked_at).limit(1)
         times = [
             connection.scalar(first.where(marker.priority == priority.value))
-            for priority in (*LIVE_PRIORITIES, Priority.CHECK)
+            for priority in (Priority.LIVE, Priority.CHECK)
         ]
         oldest = min(filter(None, times), default=None)
         failed = markers.add_columns(marker.row_key, marker.error).where(marker.priority == Priority.FAILED.value)

@@ -1,12 +1,12 @@
 """The builder turns each committed change of a SQLAlchemy model into an event."""
 
 import asyncio
-import json
+from collections import Counter
 from collections.abc import Callable
 from uuid import UUID, uuid4
 
 import pytest
-from sqlalchemy import CHAR, Date, Enum, Integer, String, TypeDecorator, Uuid, event, func, insert, select, text
+from sqlalchemy import CHAR, Date, Enum, String, TypeDecorator, Uuid, event, func, insert, select, text
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, object_session, with_loader_criteria
 
@@ -134,12 +134,29 @@ def test_a_failing_row_delays_no_other_and_is_retried(create_catalog: Callable[.
     assert not catalog.builder.find_priorities()
 
 
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+def test_a_row_that_keeps_failing_has_one_marker_and_each_failure_gets_its_turn(catalog: Catalog) -> None:
+    insert_products(catalog, range(10, 260), name="invalid")
+    for _ in range(2):
+        catalog.execute("UPDATE products SET name = name")
+        list(catalog.builder.check())
+        catalog.builder.build_all()
+        assert catalog.execute("SELECT COUNT(*) FROM pillarbox_marker") == [(250,)]
+
+    [(last,)] = catalog.execute("SELECT row_key FROM pillarbox_marker ORDER BY marker_id DESC LIMIT 1")
+    catalog.execute(
+        f"UPDATE products SET name = 'valid' WHERE id = {last}", "DELETE FROM pillarbox_marker WHERE error IS NULL"
+    )
+    catalog.builder.build_all()
+    assert last in catalog.copy()
+
+
 @on_databases("sqlite")
 def test_batches_keep_to_the_limits_of_a_transaction(create_catalog: Callable[..., Catalog]) -> None:
     catalog = create_catalog(box_options={"max_events": 7})
     insert_products(catalog, range(1, 50))
     catalog.assert_exact()
-    assert catalog.builder.counts == {"changed": 49, "compared": 49}
+    assert catalog.builder.counts == Counter(changed=49, compared=49)
 
 
 @on_databases("sqlite")
@@ -147,7 +164,10 @@ def test_an_undeclared_read_is_refused_with_the_exact_declaration(create_catalog
     def count_reviews(product: Product, deleted: bool) -> Event:
         return Event(object_session(product).scalar(select(func.count(Review.id))), type="changed")
 
-    cases = [(to_event, "['tags', 'reviews', 'brand']", ["tags", "reviews"]), (count_reviews, "['reviews']", [])]
+    cases = [
+        (to_event, "['tags', 'reviews', 'brand']", ["tags", "reviews"]),
+        (count_reviews, "[<the model of reviews>]", []),
+    ]
     for key, (function, expected, declared) in enumerate(cases):
         catalog = create_catalog(function, depends_on=declared)
         insert_products(catalog, range(key, key + 1))
@@ -271,52 +291,13 @@ def test_each_key_type_works_and_a_deletion_keeps_other_columns(
     with Session(engine) as session, session.begin():
         session.add(item_class(id=key, public_id="A-1"))
     builder.build_all()
-    assert builder.counts == {"changed": 1, "compared": 1}
+    assert builder.counts == Counter(changed=1, compared=1)
 
     with recorder.listening(), engine.begin() as connection:
         connection.execute(text("DELETE FROM items"))
     deletion = recorder.one("deleted")
     assert (deletion.payload, deletion.key) == ("A-1", f"items:{key}")
     item_class.metadata.drop_all(engine)
-    engine.dispose()
-
-
-REPLACE_ITEM = ("DELETE FROM items", "INSERT INTO items VALUES (1, 'B')")
-
-
-@pytest.mark.matrix("each_case_on_mysql_and_postgres")
-@pytest.mark.parametrize(
-    ("statements", "first_priority", "expected"),
-    [
-        (REPLACE_ITEM, Priority.DELETED, [("deleted", "A"), ("changed", "B")]),
-        (REPLACE_ITEM, Priority.LIVE, [("deleted", "A"), ("changed", "B")]),
-        (("DELETE FROM items", "INSERT INTO items VALUES (1, 'A')"), Priority.DELETED, []),
-        (("UPDATE items SET public_id = 'B'",), Priority.LIVE, [("changed", "B")]),
-        (
-            ("INSERT INTO items VALUES (2, 'A')", "DELETE FROM items WHERE id = 1"),
-            Priority.BACKFILL,
-            [("deleted", "A"), ("changed", "A")],
-        ),
-    ],
-    ids=["reused key", "reused during a batch", "same row", "no deletion", "moved public ID"],
-)
-def test_a_row_is_deleted_from_the_copy_before_another_takes_its_key_or_public_id(
-    database_url: str, statements: tuple[str, ...], first_priority: Priority, expected: list[tuple[str, str]]
-) -> None:
-    engine, box, item_class = declare(database_url, Integer)
-    item_class.metadata.create_all(engine)
-    builder = create_builder(box, engine)
-    for transaction in (["INSERT INTO items VALUES (1, 'A')"], statements):
-        builder.build_all()
-        with engine.begin() as connection:
-            for statement in transaction:
-                connection.execute(text(statement))
-
-    builder.build(first_priority)
-    builder.build_all()
-    with engine.connect() as connection:
-        events = connection.execute(text("SELECT event_type, payload FROM pillarbox_event ORDER BY id")).all()
-    assert [(kind, json.loads(bytes(payload))) for kind, payload in events] == [("changed", "A"), *expected]
     engine.dispose()
 
 
@@ -329,7 +310,7 @@ def test_a_padded_key_is_not_taken_for_a_deleted_row(database_url: str) -> None:
     with Session(engine) as session, session.begin():
         session.add(item_class(id="short", public_id="A-1"))
     builder.build_all()
-    assert builder.counts == {"changed": 1, "compared": 0}
+    assert builder.counts == Counter(changed=1)
     engine.dispose()
 
 

@@ -16,9 +16,9 @@ MAX_ROWS = 4_000
 def test_each_statement_reads_a_bounded_number_of_rows(catalog: Catalog) -> None:
     with catalog.engine.begin() as connection:
         connection.execute(insert(Product), [{"id": key, "name": "many"} for key in range(10, ROWS)])
-        catalog.builder.request_check(connection)
+        catalog.builder.tables(connection).request_check()
         connection.execute(
-            text("INSERT INTO pillarbox_ledger SELECT 'products', id, '', '', NULL FROM products WHERE id > 9")
+            text("INSERT INTO pillarbox_ledger SELECT 'products', id, '', '', NULL, NULL FROM products WHERE id > 9")
         )
 
     catalog.engine.dispose()  # Only new connections are measured.

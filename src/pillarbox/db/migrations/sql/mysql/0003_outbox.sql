@@ -26,5 +26,7 @@ CREATE TABLE IF NOT EXISTS pillarbox_ledger (
     digest VARCHAR(32) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
     event_id VARCHAR(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
     deletion MEDIUMTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin,
-    PRIMARY KEY (publication, row_key)
+    deletion_digest VARCHAR(32) CHARACTER SET ascii COLLATE ascii_bin,
+    PRIMARY KEY (publication, row_key),
+    INDEX pillarbox_deletion (deletion_digest)
 ) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;

@@ -32,5 +32,8 @@ CREATE TABLE IF NOT EXISTS pillarbox_ledger (
     digest VARCHAR(32) NOT NULL,
     event_id VARCHAR(36) NOT NULL,
     deletion TEXT,
+    deletion_digest VARCHAR(32) COLLATE "C",
     PRIMARY KEY (publication, row_key)
 );
+
+CREATE INDEX IF NOT EXISTS pillarbox_deletion ON pillarbox_ledger (deletion_digest) WHERE deletion_digest IS NOT NULL;

@@ -26,5 +26,8 @@ CREATE TABLE IF NOT EXISTS pillarbox_ledger (
     digest VARCHAR(32) NOT NULL,
     event_id VARCHAR(36) NOT NULL,
     deletion TEXT,
+    deletion_digest VARCHAR(32),
     PRIMARY KEY (publication, row_key)
 ) WITHOUT ROWID;
+
+CREATE INDEX IF NOT EXISTS pillarbox_deletion ON pillarbox_ledger (deletion_digest);

@@ -1,0 +1,147 @@
+"""A copy whose key is a public ID ends exact, in whichever order the ordering keys arrive."""
+
+import random
+from collections.abc import Callable, Iterator
+
+import pytest
+
+from pillarbox.db.markers import Priority
+from pillarbox.ops.sql.publications import read_publications
+from tests.support.databases.migrations import on_databases
+from tests.support.outbox.items import Items, write
+from tests.support.outbox.shop import open_engine
+
+SWAP = "UPDATE items SET public_id = CASE id WHEN 1 THEN 'B' ELSE 'A' END"
+UNSEEN_DELETION = ("DELETE FROM items", "DELETE FROM pillarbox_marker")
+STYLES = {
+    "own key": {},
+    "own key and more columns": {"deletion": ("public_id", "stock")},
+    "shared key": {"key": lambda _: "tenant"},
+}
+each_style = pytest.mark.parametrize("style", STYLES.values(), ids=STYLES)
+
+
+@pytest.fixture
+def create_items(database_url: str) -> Iterator[Callable[..., Items]]:
+    engine = open_engine(database_url)
+
+    def create(**options) -> Items:
+        items = Items(engine, **options)
+        items.execute("INSERT INTO items VALUES (1, 'A', 1), (2, 'B', 2)")
+        items.builder.build_all()
+        return items
+
+    yield create
+    engine.dispose()
+
+
+def read_failures(items: Items) -> dict[str, str]:
+    with items.engine.connect() as connection:
+        return read_publications(connection)[0].failures
+
+
+@on_databases("sqlite")
+@each_style
+@pytest.mark.parametrize(
+    "transactions",
+    [
+        [["UPDATE items SET public_id = 'C' WHERE id = 1"]],
+        [[SWAP]],
+        [[SWAP, "DELETE FROM pillarbox_marker WHERE row_key = '2'"]],
+        [["DELETE FROM items WHERE id = 1", "INSERT INTO items VALUES (1, 'C', 1)"]],
+        [[*UNSEEN_DELETION, "INSERT INTO items VALUES (1, 'C', 1)"]],
+        [[*UNSEEN_DELETION, "INSERT INTO items VALUES (3, 'A', 3), (4, 'C', 4), (5, 'D', 5)"]],
+        [["UPDATE items SET public_id = 'B' WHERE id = 1"], ["DELETE FROM items WHERE id = 1"]],
+    ],
+    ids=["update", "swap", "swap in two batches", "reused key", "key after truncate", "ID after truncate", "duplicate"],
+)
+def test_a_public_id_can_change_and_be_reused(create_items: Callable, style: dict, transactions: list) -> None:
+    items = create_items(**style)
+    for statements in transactions:
+        items.execute(*statements)
+        items.builder.build_all()
+    items.check()
+    items.assert_exact()
+
+
+@pytest.mark.matrix("each_case_and_database")
+@each_style
+def test_random_changes_of_public_ids_leave_an_exact_copy(create_items: Callable, style: dict) -> None:
+    items = create_items(**style)
+    rng = random.Random(1)
+    for _ in range(6):
+        for _ in range(12):
+            items.execute(write(rng, items.engine.name))
+            if rng.random() < 0.1:  # Only a check finds this change.
+                items.execute("DELETE FROM pillarbox_marker WHERE source = ''")
+            elif rng.random() < 0.4:
+                items.builder.build(Priority.LIVE)
+        items.check()
+        items.assert_exact()
+
+
+@on_databases("sqlite")
+@pytest.mark.parametrize("deletion", [("public_id",), ("id", "stock")], ids=["public ID", "primary key and more"])
+def test_a_row_that_keeps_its_id_gets_no_deletion_and_no_other_row_an_event(
+    create_items: Callable, deletion: tuple
+) -> None:
+    items = create_items(deletion=deletion, key=lambda _: "tenant")
+    items.execute("INSERT INTO items VALUES (3, 'C', 3)", "UPDATE items SET stock = 9 WHERE id = 1")
+    items.builder.build_all()
+    items.execute("DELETE FROM items WHERE id = 2")
+    items.builder.build_all()
+    assert [kind for _, kind, _ in items.events()[2:]] == ["item.changed", "item.changed", "item.deleted"]
+
+
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+@pytest.mark.parametrize(
+    "transactions",
+    [
+        [[SWAP]],
+        [["DELETE FROM items"], ["INSERT INTO items VALUES (2, 'A', 3)"]],
+        [[*UNSEEN_DELETION, "INSERT INTO items VALUES (2, 'A', 3)"]],
+    ],
+    ids=["swap", "after its deletion", "after truncate"],
+)
+def test_an_id_that_passes_between_default_ordering_keys_is_refused_until_it_is_the_key(
+    create_items: Callable, transactions: list
+) -> None:
+    items = create_items(key=lambda _: None)
+    for statements in transactions:
+        items.execute(*statements)
+        items.builder.build_all()
+    items.check()
+    assert "Event(key=" in read_failures(items)["2"]
+    assert [key for key, _, values in items.events() if values["public_id"] == "A"] == ["items:1", "items:1"]
+
+    items.execute("DELETE FROM pillarbox_ready", "DELETE FROM pillarbox_event")  # The consumers have caught up.
+    items.declare()
+    items.assert_exact()
+    assert not read_failures(items)
+    assert len(items.execute("SELECT 1 FROM pillarbox_ledger")) == len(items.rows())
+
+
+@on_databases("sqlite")
+def test_a_row_with_its_default_ordering_key_can_return_to_its_earlier_id(create_items: Callable) -> None:
+    items = create_items(key=lambda _: None)
+    for public_id in "CA":
+        items.execute(f"UPDATE items SET public_id = '{public_id}' WHERE id = 1")
+        items.assert_exact()
+
+
+@on_databases("sqlite")
+@pytest.mark.parametrize(
+    "remedy", [{}, {"deletion": ("id", "public_id"), "key": lambda _: None}], ids=["public ID", "primary key"]
+)
+def test_a_new_ordering_key_is_refused_if_the_deletion_has_both_keys(create_items: Callable, remedy: dict) -> None:
+    items = create_items(deletion=("id", "public_id"))
+    items.execute("UPDATE items SET public_id = 'C' WHERE id = 1")
+    items.builder.build_all()
+    assert "ordering key has changed" in read_failures(items)["1"]
+    assert len(items.events()) == 2
+
+    items.declare(**remedy)
+    items.builder.build_all()
+    assert not read_failures(items)
+    if not remedy:
+        items.assert_exact()

@@ -1,0 +1,102 @@
+"""Rows that a copy knows by a public ID. `--app tests.support.outbox.items:box` publishes them beside the catalog."""
+
+import json
+import random
+from collections import defaultdict
+from collections.abc import Callable
+from typing import Any
+
+from sqlalchemy import Engine, String, text
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+
+from pillarbox import Event, Pillarbox
+from tests.support.outbox import catalog
+
+APP = "tests.support.outbox.items:box"
+IDS = "ABCDEF"
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Item(Base):
+    __tablename__ = "items"
+    id: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
+    public_id: Mapped[str] = mapped_column(String(10))
+    stock: Mapped[int]
+
+
+def create_to_event(deletion=("public_id",), key=lambda item: item.public_id) -> Callable:
+    """`deletion` has the columns of the deletion event, and `key` returns the ordering key."""
+
+    def to_event(item: Item, deleted: bool) -> Event:
+        payload = {name: getattr(item, name) for name in (deletion if deleted else ("public_id", "stock"))}
+        return Event(payload, type="item.deleted" if deleted else "item.changed", key=key(item))
+
+    return to_event
+
+
+def write(rng: random.Random, dialect: str) -> str:
+    """Return a statement that changes, swaps or reuses keys."""
+    key, (first, second) = rng.randrange(len(IDS)), rng.sample(IDS, 2)
+    if rng.random() < 0.03:
+        return "DELETE FROM items" if dialect == "sqlite" else "TRUNCATE items"
+
+    swap = f"CASE public_id WHEN '{first}' THEN '{second}' WHEN '{second}' THEN '{first}' ELSE public_id END"
+    is_free = f"NOT EXISTS (SELECT 1 FROM items WHERE id = {key} OR public_id = '{first}')"
+    insert = f"INSERT INTO items SELECT {key}, '{first}', {rng.randrange(9)} FROM (SELECT 1) AS one WHERE {is_free}"
+    others = [
+        f"UPDATE items SET public_id = {swap}",
+        f"UPDATE items SET public_id = '{first}{key}' WHERE id = {key}",
+        f"UPDATE items SET stock = stock + 1 WHERE id >= {key}",
+        f"DELETE FROM items WHERE id = {key}",
+    ]
+    return rng.choice([insert, insert, *others])
+
+
+class Items:
+    def __init__(self, engine: Engine, **options: Any) -> None:
+        self.engine = engine
+        Item.__table__.create(engine, checkfirst=True)
+        self.declare(**options)
+
+    def declare(self, **options: Any) -> None:
+        box = Pillarbox(self.engine, broker="database", routes=catalog.ROUTES)
+        box.publish(Item, create_to_event(**options))
+        box.install()
+        self.builder = catalog.create_builder(box, self.engine)
+
+    execute = catalog.Catalog.execute
+
+    def events(self) -> list[tuple[str, str, Any]]:
+        sql = "SELECT event_key, event_type, payload FROM pillarbox_event WHERE event_type LIKE 'item%' ORDER BY id"
+        return [(key, kind, json.loads(bytes(payload))) for key, kind, payload in self.execute(sql)]
+
+    def rows(self) -> dict[str, int]:
+        with self.engine.connect() as connection:
+            return dict(connection.execute(text("SELECT public_id, stock FROM items")).all())
+
+    def assert_exact(self) -> None:
+        """Only the events of one ordering key keep their order, so apply the keys in both directions."""
+        self.builder.build_all()
+        by_key = defaultdict(list)
+        for key, *event in self.events():
+            by_key[key].append(event)
+
+        for keys in (by_key, reversed(by_key)):
+            newest = {values["public_id"]: (kind, values) for key in keys for kind, values in by_key[key]}
+            copy = {each: values["stock"] for each, (kind, values) in newest.items() if kind == "item.changed"}
+            assert copy == self.rows()
+
+    def check(self) -> None:
+        list(self.builder.check())
+
+
+def __getattr__(name: str) -> Pillarbox:
+    if name != "box":
+        raise AttributeError(name)
+
+    box = catalog.box
+    box.publish(Item, create_to_event())
+    return box
