@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import Final
 
 from pillarbox.brokers.consuming import ExclusiveSource, IncomingMessage, Source
@@ -50,7 +49,6 @@ EMPTY_POLL_ACK_DELAY_SECONDS: Final = 0.05
 """The longest delay of an acknowledgment after an empty poll. The broker may be waiting for acknowledgments."""
 
 
-@dataclass(eq=False)
 class Poller:
     """Uses the source, and replaces it after an error that can end by itself.
 
@@ -62,17 +60,23 @@ class Poller:
         polled_at: The monotonic time of the latest poll.
     """
 
-    context: ConsumerContext
-    open_source: Callable[[], Source]
-    queue: WorkQueue
-    database_outage: DatabaseOutage
-    must_claim: Callable[[Sequence[IncomingMessage]], bool]
-
-    def __post_init__(self) -> None:
-        self._monotonic = self.context.clock.monotonic
-        self._acknowledger = Acknowledger(self.context.name, self.queue, self.context.stats, self._monotonic)
+    def __init__(
+        self,
+        context: ConsumerContext,
+        open_source: Callable[[], Source],
+        queue: WorkQueue,
+        database_outage: DatabaseOutage,
+        must_claim: Callable[[Sequence[IncomingMessage]], bool],
+    ) -> None:
+        self._context = context
+        self._monotonic = context.clock.monotonic
+        self._open_source = open_source
+        self._queue = queue
+        self._database_outage = database_outage
+        self._must_claim = must_claim
+        self._acknowledger = Acknowledger(context.name, queue, context.stats, self._monotonic)
         self._source: Source | None = None
-        self._revocation_check_seconds = REVOCATION_CHECK_SECONDS * max(1.0, self.queue.max_messages / 500)
+        self._revocation_check_seconds = REVOCATION_CHECK_SECONDS * max(1.0, queue.max_messages / 500)
         self._revocations_checked_at = self._reopen_at = 0.0
         self.polled_at = self._monotonic()
 
@@ -86,11 +90,11 @@ class Poller:
         return "" if source is None else source.outage_reason
 
     def connect(self) -> None:
-        source = self.open_source()
+        source = self._open_source()
         self._source = source
         self._broker_awaits_acks = not isinstance(source, ExclusiveSource)
 
-        with self.queue.workflow() as work:
+        with self._queue.workflow() as work:
             if isinstance(source, ExclusiveSource):
                 work.quick_handlers.is_leased = source.is_leased
                 work.quick_handlers.is_lost = source.is_lost
@@ -106,7 +110,7 @@ class Poller:
 
         A long handler without a transaction has a claim, which keeps the order of its key without the broker.
         """
-        if self.queue.needs_broker():
+        if self._queue.needs_broker():
             self._use_broker(self._keep_alive)
         else:
             self._use_broker(self._leave_broker)
@@ -121,14 +125,14 @@ class Poller:
     def _fetch(self) -> None:
         if self._source is None:
             self._wait_and_reopen()
-        elif self.database_outage.seconds >= LEAVE_AFTER_SECONDS:
-            _log.warning("consumer %s leaves the broker until its database is available again", self.context.name)
+        elif self._database_outage.seconds >= LEAVE_AFTER_SECONDS:
+            _log.warning("consumer %s leaves the broker until its database is available again", self._context.name)
             self._leave_broker()
         else:
             self._poll_and_schedule(self._source)
 
     def _poll_and_schedule(self, source: Source) -> None:
-        queue = self.queue
+        queue = self._queue
         free_slots = queue.free_slots
         messages = self._poll(source, timeout=0.0, limit=free_slots) if free_slots else []
         timeout = BUSY_POLL_SECONDS if free_slots and queue.is_active else POLL_SECONDS
@@ -140,16 +144,16 @@ class Poller:
         elif not messages:
             messages = self._poll(source, queue.seconds_until_due(timeout), free_slots)
 
-        queue.put(messages, claim_first=self.must_claim(messages))
+        queue.put(messages, claim_first=self._must_claim(messages))
         # The new messages must be queued by now. Otherwise they would overtake the revoked messages of their keys.
         if self.polled_at - self._revocations_checked_at >= self._revocation_check_seconds:
             self._revocations_checked_at = self.polled_at
             queue.remove_revoked(source.owns)
 
     def _poll(self, source: Source, timeout: float, limit: int) -> list[IncomingMessage]:
-        messages = self.context.handlers.parser.parse_all(source.poll(timeout, limit))
-        if messages and self.context.unused_sources:
-            self.context.unused_sources -= {incoming.source for incoming in messages}
+        messages = self._context.handlers.parser.parse_all(source.poll(timeout, limit))
+        if messages and self._context.unused_sources:
+            self._context.unused_sources -= {incoming.source for incoming in messages}
         self.polled_at = self._monotonic()
         return messages
 
@@ -171,18 +175,18 @@ class Poller:
     def _close_source(self) -> None:
         source, self._source = self._source, None
         self._acknowledger.discard_pending()
-        self.queue.revoke_all()
+        self._queue.revoke_all()
         if source is not None:
             source.close()
 
     def _wait_and_reopen(self) -> None:
-        self.queue.wait_for_workers(POLL_SECONDS)
-        self.queue.revoke_all()
-        self.queue.put([])
+        self._queue.wait_for_workers(POLL_SECONDS)
+        self._queue.revoke_all()
+        self._queue.put([])
         self.polled_at = self._monotonic()
-        if not self.database_outage.reason and self.polled_at >= self._reopen_at:
+        if not self._database_outage.reason and self.polled_at >= self._reopen_at:
             self.connect()
-            self.context.outage.record_success()
+            self._context.outage.record_success()
 
     def _use_broker(self, action: Callable[[], None]) -> None:
         """Run ``action``. After an error that can end by itself, close the source and schedule its replacement."""
@@ -192,18 +196,18 @@ class Poller:
             if not is_transient(error):
                 raise
 
-            self._reopen_at = self._monotonic() + self.context.record_connection_error(error)
+            self._reopen_at = self._monotonic() + self._context.record_connection_error(error)
             self.claim_before_leaving()
             self._close_source()
 
     def claim_before_leaving(self) -> None:
         """Give the handlers that rely on a partition's lease a moment to get their claims."""
-        with self.queue.workflow() as work:
+        with self._queue.workflow() as work:
             work.quick_handlers.is_leased = None
             work.claim_long_handlers(self._monotonic())
 
         for _ in range(round(CLAIM_BEFORE_LEAVING_SECONDS / BUSY_POLL_SECONDS)):
-            with self.queue.workflow() as work:
+            with self._queue.workflow() as work:
                 if not work.relies_on_lease():
                     return
             time.sleep(BUSY_POLL_SECONDS)

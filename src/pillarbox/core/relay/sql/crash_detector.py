@@ -25,7 +25,6 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
@@ -163,26 +162,31 @@ class SessionLockDetector:
             thread.join(_STOP_TIMEOUT)
 
 
-@dataclass(eq=False)
 class LockSession:
     """Holds one relay's lock and checks the locks of the others. All statements run in autocommit mode."""
 
-    engine: Engine
-    relay_id: str
-    on_relays_changed: Callable[[], None]
-    renew_now: Callable[[], None]
+    def __init__(
+        self,
+        engine: Engine,
+        relay_id: str,
+        on_relays_changed: Callable[[], None],
+        renew_now: Callable[[], None],
+    ) -> None:
+        self._engine = engine
+        self._relay_id = relay_id
+        self.on_relays_changed = on_relays_changed
+        self.renew_now = renew_now
 
-    def __post_init__(self) -> None:
-        self._dialect = dialect_of(self.engine)
+        self._dialect = dialect_of(engine)
         self._lock = secrets.randbits(62) + 1
         sql = _POSTGRES_SQL if self._dialect.name == "postgresql" else _MYSQL_SQL
         self._sql = _LockSql(*(statement.format(own=self._lock) for statement in sql))
         self._outage = OutageTracker(log, "crash detection (leases expire without it)", "the database", time.monotonic)
-        self._observer = LockObserver(self.relay_id, after_interruption=False)
+        self._observer = LockObserver(relay_id, after_interruption=False)
 
         self.connection: Connection | None = None
         self._driver_connection: Any = None
-        self._pool_at_connect = self.engine.pool
+        self._pool_at_connect = engine.pool
         self._registered_ids: set[str] = set()
         self._retry_at = 0.0
         self._failures = 0
@@ -210,7 +214,7 @@ class LockSession:
     @property
     def suspected_ids(self) -> set[str]:
         """The other relays whose lock was free in several checks, so that their leases will probably be revoked."""
-        return {name for name, checks in self._observer.free_checks_by_relay.items() if checks > 1} - {self.relay_id}
+        return {name for name, checks in self._observer.free_checks_by_relay.items() if checks > 1} - {self._relay_id}
 
     def run(self, stopping: threading.Event) -> None:
         errors = ThreadErrors()
@@ -230,13 +234,13 @@ class LockSession:
         if connection is not None:
             connection.invalidate()  # Otherwise close() would send a ROLLBACK, and wait for an unreachable server.
             connection.close()
-            with suppress(self.engine.dialect.loaded_dbapi.Error, OSError):  # The connection may be closed already.
+            with suppress(self._engine.dialect.loaded_dbapi.Error, OSError):  # The connection may be closed already.
                 self._driver_connection.close()
 
     def close_after_error(self) -> None:
         """Close the connection. The same error may have freed the locks of relays that are still running."""
         self.close()
-        self._observer = LockObserver(self.relay_id, after_interruption=True)
+        self._observer = LockObserver(self._relay_id, after_interruption=True)
 
     def check(self) -> None:
         """Run one check. Errors are logged and not raised, because the relay works without the detector."""
@@ -260,10 +264,10 @@ class LockSession:
             if classify_error(error) is not ErrorKind.LOCK_CONFLICT:
                 self.close()
 
-            self._observer = LockObserver(self.relay_id, after_interruption=True)
+            self._observer = LockObserver(self._relay_id, after_interruption=True)
             self._failures += 1
             if self._failures > 2:  # Do not report a single dropped connection as an outage.
-                delay = self._outage.record_failure(translate_error(error, self.engine.url), 0.0)
+                delay = self._outage.record_failure(translate_error(error, self._engine.url), 0.0)
                 self._retry_at = time.monotonic() + delay
             else:
                 log.debug("could not check the other relays: %s", error)
@@ -277,7 +281,7 @@ class LockSession:
     def _check(self) -> None:
         # The relay's engine replaces its pool after a connection error, and may then lead to another server.
         may_have_failed_over = (
-            self._pool_at_connect is not self.engine.pool or self._unregistered_checks >= _CHECKS_BEFORE_RECONNECTING
+            self._pool_at_connect is not self._engine.pool or self._unregistered_checks >= _CHECKS_BEFORE_RECONNECTING
         )
         connection = self.connection
         if connection is None or may_have_failed_over:
@@ -308,12 +312,12 @@ class LockSession:
         self.is_alone = self.has_lock and [row.lock for row in registered] == [self._lock]
 
         registered_ids = {row.relay_id for row in registered}
-        if self.relay_id in registered_ids:
+        if self._relay_id in registered_ids:
             self._unregistered_checks = 0
         else:
             self._unregistered_checks += 1
 
-        if self._unregistered_checks == 1 or self.relay_id in revoked:
+        if self._unregistered_checks == 1 or self._relay_id in revoked:
             self.renew_now()
 
         if revoked or registered_ids != self._registered_ids:
@@ -322,12 +326,12 @@ class LockSession:
 
     def _connect(self) -> Connection:
         """Open a connection. Close the previous one only afterwards, so that its lock stays held if this fails."""
-        self._pool_at_connect = self.engine.pool
+        self._pool_at_connect = self._engine.pool
         self._unregistered_checks = 0
 
         previous = self.connection
         try:
-            connection = self.engine.connect().execution_options(isolation_level="AUTOCOMMIT")
+            connection = self._engine.connect().execution_options(isolation_level="AUTOCOMMIT")
         except exc.SQLAlchemyError as error:
             if previous is None:
                 raise
@@ -368,7 +372,7 @@ class LockSession:
             "UPDATE pillarbox_relay SET session_lock = :lock"
             " WHERE relay_id = :relay AND (session_lock IS NULL OR session_lock = :lock)"
         )
-        if connection.execute(text(sql), {"relay": self.relay_id, "lock": self._lock}).rowcount:
+        if connection.execute(text(sql), {"relay": self._relay_id, "lock": self._lock}).rowcount:
             self._has_stored_lock = True
             self._has_stored_lock_on_connection = True
 
@@ -386,7 +390,7 @@ class LockSession:
         )
         connection.execute(text(expire_leases), parameters)
 
-        expire_registration = "" if crashed.relay_id == self.relay_id else f", alive_until = {now}"
+        expire_registration = "" if crashed.relay_id == self._relay_id else f", alive_until = {now}"
         sql = f"UPDATE pillarbox_relay SET session_lock = NULL{expire_registration} WHERE {is_same_process}"
         if not connection.execute(text(sql), parameters).rowcount:
             return False
