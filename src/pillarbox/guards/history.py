@@ -196,6 +196,10 @@ class WatchedConnection(ABC):
             with self.wrapping_errors(sql):
                 raise
 
+    def execute(self, read_result: Callable[[Any], Any], sql: str, parameters: tuple[object, ...]) -> Any:
+        """Like `run`, but the framework must treat an error like that of the application's own statement."""
+        return self.run(read_result, sql, parameters)
+
     @contextmanager
     def checking(self, check: StatementCheck) -> Iterator[None]:
         """Run ``check`` before each statement, until the block ends."""

@@ -61,6 +61,10 @@ class _Watched(WatchedConnection):
     def wrapping_errors(self, sql: str) -> AbstractContextManager[object]:
         return wrapping_driver_errors(self.connection, sql, ())
 
+    def execute(self, read_result: Callable[[Any], Any], sql: str, parameters: tuple[object, ...]) -> Any:
+        """On the driver's cursor, an error would reach no ``handle_error`` listener, and not invalidate the pool."""
+        return read_result(self._connection().exec_driver_sql(sql, parameters))
+
     def watch_results(self) -> None:
         if not self._watches_results:
             watch_engine(self.connection.engine)

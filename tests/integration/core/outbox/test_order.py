@@ -21,7 +21,6 @@ from sqlalchemy.orm import Session
 from pillarbox import AsyncOutbox, Event, Exchange, Outbox, install
 from pillarbox.db.dialects import MYSQL
 from pillarbox.errors import EventOvertakenError, ImplicitCommitError
-from pillarbox.guards.watch_sqlalchemy import watch
 from services.access import unique
 from tests.support.outbox.shop import ASYNC, Order, on_drivers
 
@@ -102,18 +101,10 @@ def execute(engine: Engine, *statements: str) -> None:
             connection.execute(text(statement))
 
 
-@pytest.fixture
-def record_statements(monkeypatch: pytest.MonkeyPatch) -> Callable[[Connection], list[Any]]:
-    """Record the SQL and the parameters of each statement, also of those that run on the driver's cursor."""
-
-    def start(connection: Connection) -> list[Any]:
-        statements: list[Any] = []
-        event.listen(connection, "before_cursor_execute", lambda *arguments: statements.append(arguments[2:4]))
-        run = (watched := watch(connection)).run
-        monkeypatch.setattr(watched, "run", lambda read, *sql: statements.append(sql) or run(read, *sql))
-        return statements
-
-    return start
+def record_statements(connection: Connection) -> list[str]:
+    statements: list[str] = []
+    event.listen(connection, "before_cursor_execute", lambda *arguments: statements.append(arguments[2]))
+    return statements
 
 
 def change_then_add(session: Session, item: Item) -> None:
@@ -209,7 +200,7 @@ def test_an_overtaken_event_of_an_async_session_moves(async_engine: AsyncEngine,
 
 
 @on_servers
-def test_a_transactions_events_move_together_with_all_their_destinations(item: Item, record_statements: Any) -> None:
+def test_a_transactions_events_move_together_with_all_their_destinations(item: Item) -> None:
     others = [Event({}, type="bulk", key=f"{item.id}.{number}") for number in range(250)]
     with item.engine.connect() as connection:
         outbox.add_all(connection, others, to="orders")
@@ -271,7 +262,7 @@ def test_events_move_in_a_session_with_safe_updates(item: Item) -> None:
 
 
 @on_postgres
-def test_the_estimated_cost_of_the_check_does_not_grow_with_the_outbox(item: Item, record_statements: Any) -> None:
+def test_the_estimated_cost_of_the_check_does_not_grow_with_the_outbox(item: Item) -> None:
     """Above ``jit_above_cost``, the server would compile the statement in each commit."""
     fill = """
         INSERT INTO pillarbox_event (
@@ -281,7 +272,8 @@ def test_the_estimated_cost_of_the_check_does_not_grow_with_the_outbox(item: Ite
         SELECT n, md5(CAST(n AS text)), 'old', 1, '', '', '', now(), now() FROM generate_series(1, 30000) n
     """
     with item.engine.connect() as connection:
-        statements = record_statements(connection)
+        statements = []
+        event.listen(connection, "before_cursor_execute", lambda *arguments: statements.append(arguments[2:4]))
         item.add(connection, "mine")
         item.update(connection, "mine")
         connection.commit()
@@ -396,7 +388,7 @@ def test_an_xa_transaction_in_plain_sql_cannot_commit_events(item: Item, ending:
 
 
 @on_servers
-def test_a_transaction_that_writes_first_runs_no_further_statement(item: Item, record_statements: Any) -> None:
+def test_a_transaction_that_writes_first_runs_no_further_statement(item: Item) -> None:
     with item.engine.connect() as connection:
         item.update(connection, "mine")
         item.add(connection, "first")
@@ -409,9 +401,7 @@ def test_a_transaction_that_writes_first_runs_no_further_statement(item: Item, r
 
 
 @on_servers
-def test_events_that_nothing_has_overtaken_cost_one_query_and_keep_their_row_ids(
-    item: Item, record_statements: Any
-) -> None:
+def test_events_that_nothing_has_overtaken_cost_one_query_and_keep_their_row_ids(item: Item) -> None:
     item.overtake()  # This is an earlier event of the same key.
     with item.engine.connect() as connection:
         item.add(connection, "first")
@@ -475,6 +465,27 @@ def test_serializable_transactions_on_unrelated_rows_do_not_conflict(engine: Eng
         second.commit()
 
     assert [item.queued() for item in items] == [["mine"], ["mine"]]
+
+
+@on_postgres
+def test_a_connection_that_is_lost_before_the_check_reaches_the_error_listeners_and_the_pool(item: Item) -> None:
+    pooled, errors = create_engine(item.engine.url), []
+    event.listen(pooled, "handle_error", lambda context: errors.append(context.is_disconnect))
+    with pooled.connect() as first, pooled.connect() as second:
+        process_ids = [connection.scalar(text("SELECT pg_backend_pid()")) for connection in (first, second)]
+
+    with pooled.connect() as connection:
+        item.add(connection, "lost")
+        item.update(connection, "lost")
+        execute(item.engine, *(f"SELECT pg_terminate_backend({number}, 5000)" for number in process_ids))
+        with pytest.raises(DBAPIError):
+            connection.commit()
+
+    with pooled.begin() as retry:
+        item.add(retry, "mine")
+
+    pooled.dispose()
+    assert (errors, item.queued()) == ([True], ["mine"])
 
 
 @on_servers
