@@ -533,6 +533,17 @@ def test_an_event_moves_in_its_own_outbox_after_a_switch_of_the_schema(item: Ite
 
 
 @on_postgres
+def test_an_event_is_found_in_its_own_outbox_after_a_caught_error_and_a_switch_of_the_schema(item: Item) -> None:
+    with item.engine.begin() as connection:
+        item.add(connection, "mine")
+        with pytest.raises(DBAPIError), connection.begin_nested():
+            connection.execute(text("SELECT 1 / 0"))
+        connection.execute(text("SET LOCAL search_path TO pg_catalog"))
+
+    assert item.queued() == ["mine"]
+
+
+@on_postgres
 def test_an_event_that_the_driver_has_already_committed_does_not_move(item: Item) -> None:
     with item.engine.begin() as connection:
         item.add(connection, "mine")
