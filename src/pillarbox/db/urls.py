@@ -55,7 +55,8 @@ def parse_url(url: str | URL) -> URL:
     if not isinstance(url, str) and parsed.password is not None and may_end_password(parsed.database or ""):
         raise InvalidUrlError(
             "The engine's database name contains an '@', so it may be the end of a password that is not encoded.",
-            fix="Write each @ in a password as %40, and each / as %2F.",
+            fix="Write each @ in a password as %40, and each / as %2F. If the name is right, pass the password in"
+            " connect_args instead of the URL.",
         )
 
     if isinstance(url, str) and parsed.password is not None:
