@@ -84,15 +84,12 @@ def test_an_engines_errors_hide_a_password_option_with_an_at_sign(location: str)
     assert not find_leaks(f"postgresql+psycopg://{location}/shop?password={{}}", connect, ["Zq9a@Zq9b"])
 
 
-@pytest.mark.parametrize("use", [install, lambda engine: check_database_responds(Config(database=engine))])
 @pytest.mark.parametrize("location", ["127.0.0.1:1/shop", "127.0.0.1"])
-def test_an_engines_errors_hide_the_end_of_a_password_with_an_at_sign_and_a_slash(
-    location: str, use: Callable[..., object]
-) -> None:
+def test_an_engines_errors_hide_the_end_of_a_password_with_an_at_sign_and_a_slash(location: str) -> None:
     engine = create_engine(f"postgresql+psycopg://app:Zq9a@127.0.0.1:1/Zq9b@{location}")
 
     with pytest.raises(InvalidUrlError, match="%40") as refusal:
-        use(engine)
+        check_database_responds(Config(database=engine))
     assert not PASSWORD_PARTS.search(str(refusal.value))
 
 
@@ -104,6 +101,10 @@ def test_an_applications_own_engine_is_shown_without_the_end_of_its_password(sch
     with pytest.raises(DatabaseUnavailableError, match="%40") as failure:
         Transactions(engine, tries=1).read(lambda connection: None)
     assert not PASSWORD_PARTS.search(f"{failure.value} {describe_location(engine)}")
+
+    with pytest.raises(DatabaseUnavailableError, match="%40") as failure:
+        install(engine)
+    assert not PASSWORD_PARTS.search("".join(traceback.format_exception(failure.value)))
 
 
 def test_an_engine_may_select_a_server_of_vitess() -> None:

@@ -9,7 +9,7 @@ from sqlalchemy import exc
 from sqlalchemy.engine import URL, make_url
 
 from pillarbox.db.errors import ErrorKind, classify_error, sqlstate_of
-from pillarbox.db.urls import mask_database_url
+from pillarbox.db.urls import mask_database_url, may_hide_password
 from pillarbox.errors import (
     AccessDeniedError,
     DatabaseBusyError,
@@ -27,7 +27,6 @@ from pillarbox.support.text.masking import (
     MASK,
     list_options_after_password,
     mask_text,
-    may_end_password,
 )
 
 _MAX_QUOTED_LENGTH: Final = 60
@@ -200,7 +199,7 @@ def _mask_password(text: str, url: str | URL) -> str:
         return text
 
     password = parsed.password
-    if password is not None and ("@" in (parsed.host or "") or may_end_password(parsed.database or "")):
+    if may_hide_password(parsed):
         # A driver quotes the host, the port and the database's name in its own ways.
         return "the reason is hidden, because the URL's password may have an '@' that is not written as %40"
     if not password or len(password) < 3 or password == parsed.username:

@@ -85,6 +85,11 @@ def parse_url(url: str | URL) -> URL:
     return parsed
 
 
+def may_hide_password(url: URL) -> bool:
+    """Return whether the host or the database's name may be a part of a password whose "@" is not encoded."""
+    return url.password is not None and ("@" in (url.host or "") or may_end_password(url.database or ""))
+
+
 def mask_database_url(url: str | URL) -> str:
     """Return the URL as text that is safe to print."""
     if not isinstance(url, str):
