@@ -47,7 +47,7 @@ check: $(VENV)/.check  ## Check lint, formatting, types and import rules (needs 
 	@# Only the guards listen to an application's statements. The other files rewrite Pillarbox's own table names,
 	@# or note which tables a relay reads for a published row.
 	@! grep -rnE --include='*.py' '"((before|after)_(cursor_)?|do_(orm_)?)execute|\.execute_wrapper' src \
-		| grep -vE '^src/pillarbox/(guards/watch_[a-z]+|db/naming|core/inbox/own_schema|core/rows/mapped|frameworks/django/rows)\.py:' \
+		| grep -vE '^src/pillarbox/(guards/watch_[a-z]+|db/naming|core/inbox/sql/own_schema|core/rows/mapped|frameworks/django/rows)\.py:' \
 		|| { echo "Add a rule to src/pillarbox/guards/rules.py instead of a listener."; exit 1; }
 
 reference: $(VENV)/.docs  ## Rewrite the pages in docs/ that are generated from the code
