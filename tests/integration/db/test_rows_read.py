@@ -51,7 +51,7 @@ SMALL_TABLES = {
 WINDOWS = {
     "core.relay.sql.repair.failures._MAX_ROWS_SCANNED": 500,
     "core.relay.sql.repair.failures.PAGE_SIZE": 200,
-    "core.retention.pruner._PAGE_SIZE": 500,  # The estimate for SQLite counts each receipt twice.
+    "core.retention.pruner._PAGE_SIZE": 200,  # On SQLite, the estimate is four rows for each receipt.
     "core.retention.sql.inbox_selection.PAGE_SIZE": 500,
     "core.relay.sql.parked.SCAN_PAGE_SIZE": 10,
     "db.sql.audit_log.CLEANUP_WINDOW": 200,
