@@ -6,6 +6,8 @@ from sqlalchemy import create_engine, insert, text
 from pillarbox.db.markers import Priority
 from pillarbox.ops.sql.publications import read_publications
 from tests.support.outbox.catalog import Catalog, Product
+from tests.support.outbox.items import Item, Items
+from tests.support.outbox.shop import open_engine
 from tests.support.rows_read.meter import count_rows
 
 ROWS = 12_000
@@ -30,6 +32,26 @@ def test_each_statement_reads_a_bounded_number_of_rows(catalog: Catalog) -> None
         with catalog.engine.connect() as connection:
             read_publications(connection)
     admin.dispose()
+
+    assert any(sender.startswith("core.rows") for sender in meter.largest)
+    assert not {sender: reading for sender, reading in meter.largest.items() if reading.rows > MAX_ROWS}
+
+
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+def test_unchanged_rows_with_one_ordering_key_read_its_events_once(database_url: str) -> None:
+    engine = open_engine(database_url)
+    items = Items(engine, deletion=("id",), key=lambda _: "tenant")
+    with engine.begin() as connection:
+        connection.execute(insert(Item), [{"id": key, "public_id": "", "stock": 0} for key in range(200)])
+    items.builder.build_all()
+    items.execute("UPDATE items SET stock = 0")
+
+    engine.dispose()
+    admin = create_engine(database_url, isolation_level="AUTOCOMMIT")
+    with count_rows(admin, {}) as meter:
+        items.builder.build(Priority.LIVE)
+    admin.dispose()
+    engine.dispose()
 
     assert any(sender.startswith("core.rows") for sender in meter.largest)
     assert not {sender: reading for sender, reading in meter.largest.items() if reading.rows > MAX_ROWS}

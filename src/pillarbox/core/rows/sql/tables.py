@@ -35,11 +35,17 @@ _UPSERT_ON_POSTGRES: Final = f"""
     ON CONFLICT (publication, row_key) DO UPDATE SET digest = excluded.digest, event_id = excluded.event_id,
     deletion = excluded.deletion, deletion_digest = excluded.deletion_digest
 """
+# Many rows can share an ordering key, so each key's events are read only once.
 _SELECT_LATER_EVENTS: Final = """
-    SELECT DISTINCT own.event_id, later.event_type
-    FROM pillarbox_event own
-    JOIN pillarbox_event later ON later.event_key = own.event_key AND later.id > own.id
-    WHERE own.event_id IN ({})
+    SELECT own.event_id, newest.event_type
+    FROM (
+        SELECT later.event_key, later.event_type, MAX(later.id) AS id
+        FROM (SELECT event_key, MIN(id) AS id FROM pillarbox_event WHERE event_id IN ({0}) GROUP BY event_key) oldest
+        JOIN pillarbox_event later ON later.event_key = oldest.event_key AND later.id > oldest.id
+        GROUP BY later.event_key, later.event_type
+    ) newest
+    JOIN pillarbox_event own ON own.event_key = newest.event_key AND own.id < newest.id
+    WHERE own.event_id IN ({0})
 """
 
 
@@ -195,7 +201,8 @@ class Tables:
 
     def find_later_events(self, event_ids: Collection[str]) -> Any:
         """Return pairs of one of these IDs and the type of a later event with the same ordering key."""
-        return event_ids and self.execute(_SELECT_LATER_EVENTS.format(placeholders(event_ids)), *event_ids).all()
+        sql = _SELECT_LATER_EVENTS.format(placeholders(event_ids))
+        return event_ids and self.execute(sql, *event_ids, *event_ids).all()
 
     def _execute_for_keys(self, sql: str, keys: list[str]) -> Any:
         if dialect_of(self.connection) is POSTGRES:
