@@ -129,6 +129,8 @@ class Publication(ABC):
         entries = [repr(each) if isinstance(each, str) else each.__name__ for each in self.declaration.depends_on]
         entries += [*map(repr, lookups), *(f"<the model of {table}>" for table in sorted(tables))]
         fix = f"Declare depends_on=[{', '.join(entries)}] (with the mixin, publish_with), and migrate."
+        if tables:
+            fix += " Each write to a listed model checks all rows, so prefer to read through a relation's attribute."
         return UndeclaredDependencyError(
             f"to_event of {self.name} reads {', '.join([*lookups, *sorted(tables)])}, whose changes it would miss.",
             fix="Write the query with the ORM, so that its tables are known." if TEXTUAL_SQL in tables else fix,
