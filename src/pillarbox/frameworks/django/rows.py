@@ -196,6 +196,7 @@ class _ModelPublication(Publication):
         self._model = declaration.model
         self._alias = alias
         self._relations: dict[str, tuple[Any, list[str]]] = {}  # The field and the tables of each declared lookup.
+        self._plain_lookups: list[str] = []  # Those that Django must load without a custom QuerySet.
         self._undeclared: dict[str, str] = {}  # The relation whose query has read each table, or an empty string.
         self._read_in_advance: dict[str, str] = {}
         self._is_row_deleted = False
@@ -235,6 +236,8 @@ class _ModelPublication(Publication):
             self.paths += [path, *(path + each for each in parents)]
             tables = [join.right.table for join in (*joins, *(each[-1] for each in parents))]
             self._relations["__".join(names[:depth])] = fields[name], tables
+            if _is_from_library(fields[name]):
+                self._plain_lookups.append(lookup)
 
     def _join_parents(self, model: Any) -> list[Path]:
         meta = model._meta.concrete_model._meta
@@ -290,17 +293,19 @@ class _ModelPublication(Publication):
         with connections[self._alias].execute_wrapper(self._record_query):
             self._undeclared = {}
             prefetch_related_objects(rows, *self._list_prefetches(""))
-            self._read_in_advance = self._undeclared  # A manager's filters and annotations can join any table.
+            self._read_in_advance = dict(self._undeclared)  # A manager's filters and annotations can join any table.
+            prefetch_related_objects(rows, *self._plain_lookups)
             yield {row.pk: row for row in rows}
 
     def _list_prefetches(self, parent: str) -> Iterator[Any]:
         """Load only the declared relations. Each names itself in its SQL, and so in that of ``tags.filter(...)``."""
         for lookup, (field, _) in self._relations.items():
             prefix, _, name = lookup.rpartition("__")
-            if prefix == parent:
+            if prefix == parent and not _is_from_library(field):
                 meta = field.related_model._meta
                 manager = meta.default_manager if field.one_to_many or field.many_to_many else meta.base_manager
-                rows = manager.extra(where=[f"'depends_on {lookup}' <> ''"]).select_related(None).defer(None)
+                rows = manager.extra(where=[f"'depends_on {lookup}' <> ''"]).select_related(None)
+                rows = QuerySet.defer(rows, None)  # django-polymorphic's own method refuses None.
                 yield Prefetch(name, rows.prefetch_related(None).prefetch_related(*self._list_prefetches(lookup)))
 
     def _record_query(self, execute: Any, sql: str, *arguments: Any) -> Any:
@@ -377,6 +382,11 @@ def _find_target(field: Any) -> Any:
 
 def _is_uuid(field: Any) -> bool:
     return isinstance(_find_target(field), models.UUIDField)
+
+
+def _is_from_library(field: Any) -> bool:
+    """Return True for a many-to-many field such as django-taggit's, whose manager may refuse a custom QuerySet."""
+    return bool(field.many_to_many) and not isinstance(field, models.ManyToManyField | models.ManyToManyRel)
 
 
 def _refuse_read(*_: object, **__: object) -> NoReturn:
