@@ -35,7 +35,6 @@ log = get_logger("pillarbox.rows")
 
 _NO_LIMITS: Final = SizeLimits(MAX_TRANSACTION_BYTES, None, MAX_TRANSACTION_BYTES)
 _EMPTY_PAYLOADS: Final = (b"", b"{}", b"null")  # With these, only the ordering key can name the row.
-_OTHER_KEY: Final = "9" * 32  # This is a valid integer, text and UUID.
 _HALF: Final = 16  # A `deletion_digest` hashes what the event is about, and then all that it says.
 
 
@@ -81,7 +80,7 @@ class Ledger:
                 old = entries.get(text)
                 try:
                     change = self._build(text, rows[key], with_deletion=with_deletion) if key in rows else None
-                    if change is None or (old and self._has_other_id(rows[key], old, change.entry)):
+                    if change is None or (old and self._has_other_id(text, rows[key], old, change.entry)):
                         differences.deletions += self._build_deletion(key, old)
                 except self._publication.DATABASE_ERRORS:  # The transaction may be unusable.
                     raise
@@ -137,15 +136,16 @@ class Ledger:
         pairs = zip(changes, event_ids, strict=True)
         return {key: Entry(entry.digest, event_id, *entry[2:]) for (key, _, entry, _), event_id in pairs}
 
-    def _has_other_id(self, row: Any, old: Entry, new: Entry) -> bool:
+    def _has_other_id(self, key: str, row: Any, old: Entry, new: Entry) -> bool:
         """Return True if the row's deletion event has changed, unless that event names the row by its primary key."""
         if not (old.deletion and old.deletion_digest and new.deletion and new.deletion_digest):
             return False
         if old.digest == new.digest or old.deletion_digest[_HALF:] == new.deletion_digest[_HALF:]:
             return False
 
-        with self._publication.replacing_key(row, _OTHER_KEY):
-            other, other_digest = self._encode_deletion(_OTHER_KEY, row)
+        other_key = ("2" if key.endswith("1") else "1").zfill(32)  # This is a small integer, a text and a UUID.
+        with self._publication.replacing_key(row, other_key):
+            other, other_digest = self._encode_deletion(other_key, row)
         if other_digest[_HALF:] == new.deletion_digest[_HALF:]:
             return True
 

@@ -145,3 +145,11 @@ def test_a_new_ordering_key_is_refused_if_the_deletion_has_both_keys(create_item
     assert not read_failures(items)
     if not remedy:
         items.assert_exact()
+
+
+@on_databases("sqlite")
+def test_a_primary_key_in_a_deletion_can_be_encoded_with_a_fixed_width(create_items: Callable) -> None:
+    items = create_items(deletion=("id", "stock"), key=lambda item: item.id.to_bytes(2, "big").hex())
+    items.execute("UPDATE items SET stock = 9")
+    items.assert_exact()
+    assert [kind for _, kind, _ in items.events()] == ["item.changed"] * 4
