@@ -168,7 +168,8 @@ class Ledger:
             if holder != takers[public_id] and differences.changes.pop(takers[public_id], None):
                 differences.failures[takers[public_id]] = UnpublishableWriteError(
                     f"The row {holder} had the same deletion event but another ordering key, so a copy could lose it.",
-                    fix="Run resync. Then give both of to_event's events the public ID as Event(key=...).",
+                    fix="If copies use a public ID, run resync, and then give both of to_event's events that ID as"
+                    " Event(key=...). Otherwise add the primary key to the deletion event.",
                 )
 
     def _has_default_key(self, change: Change) -> bool:

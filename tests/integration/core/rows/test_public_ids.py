@@ -153,3 +153,15 @@ def test_a_primary_key_in_a_deletion_can_be_encoded_with_a_fixed_width(create_it
     items.execute("UPDATE items SET stock = 9")
     items.assert_exact()
     assert [kind for _, kind, _ in items.events()] == ["item.changed"] * 4
+
+
+@on_databases("sqlite")
+def test_a_deletion_event_that_rows_share_is_refused_until_it_has_the_primary_key(create_items: Callable) -> None:
+    items = create_items(deletion=("stock",), key=lambda _: None)
+    items.execute("INSERT INTO items VALUES (3, 'C', 1)")
+    items.builder.build_all()
+    assert "add the primary key" in read_failures(items)["3"]
+
+    items.declare(deletion=("id", "stock"), key=lambda _: None)
+    items.assert_exact()
+    assert [kind for _, kind, _ in items.events()] == ["item.changed"] * 3
