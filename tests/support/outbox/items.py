@@ -28,9 +28,13 @@ class Item(Base):
 
 
 def create_to_event(deletion=("public_id",), key=lambda item: item.public_id) -> Callable:
-    """`deletion` has the columns of the deletion event, and `key` returns the ordering key."""
+    """`deletion` has the columns of the deletion event, and `key` returns the ordering key.
+
+    An item with a negative stock is hidden from the copy.
+    """
 
     def to_event(item: Item, deleted: bool) -> Event:
+        deleted = deleted or item.stock < 0
         payload = {name: getattr(item, name) for name in (deletion if deleted else ("public_id", "stock"))}
         return Event(payload, type="item.deleted" if deleted else "item.changed", key=key(item))
 
@@ -75,7 +79,7 @@ class Items:
 
     def rows(self) -> dict[str, int]:
         with self.engine.connect() as connection:
-            return dict(connection.execute(text("SELECT public_id, stock FROM items")).all())
+            return dict(connection.execute(text("SELECT public_id, stock FROM items WHERE stock >= 0")).all())
 
     def assert_exact(self) -> None:
         """Only the events of one ordering key keep their order, so apply the keys in both directions."""

@@ -4,7 +4,8 @@ A copy may know a row by a public ID instead of its primary key. The ledger then
 stands for that ID, and three rules keep the copy exact:
 
 1. If a row gets another ID, its stored deletion is published before its new event.
-2. If another row has the ID of a published deletion, that row is published again.
+2. If another row has the ID of a published deletion, that row is published again. This includes the deletion that
+   ``to_event`` returns for a *hidden* row, such as a soft-deleted one, whose entry therefore has no ID.
 3. An ID must not pass between rows that have their default ordering keys, because their events could arrive in any
    order. To notice this, a *tombstone* in the ledger stands for each such deletion until its event is pruned.
 """
@@ -45,6 +46,11 @@ class Change(NamedTuple):
     event: Event[Any]
     entry: Entry
     to: tuple[Destination, ...] | None = None
+    is_hidden: bool = False
+
+    def to_entry(self, event_id: str) -> Entry:
+        public_id = None if self.is_hidden else self.entry.deletion_digest
+        return Entry(self.entry.digest, event_id, self.entry.deletion, public_id)
 
 
 @dataclass(slots=True)
@@ -93,7 +99,7 @@ class Ledger:
                 if old is None or change.entry.digest != old.digest or key in forced:
                     differences.changes[text] = change
                 elif change.entry.deletion != old.deletion:
-                    differences.entries[text] = change.entry._replace(event_id=old.event_id)
+                    differences.entries[text] = change.to_entry(old.event_id)
                 elif is_live:
                     unchanged[old.event_id] = key, change
 
@@ -110,19 +116,20 @@ class Ledger:
     def apply(self, differences: Differences) -> None:
         """Add the deletions and then the other events, and record them in the ledger."""
         deleted = self._add(differences.deletions)
-        entries = self._add(differences.changes.values())
+        hidden = [change for change in differences.changes.values() if change.is_hidden]
+        entries = self._add([*hidden, *(change for change in differences.changes.values() if not change.is_hidden)])
         self._tables.delete_entries(list(deleted))
         self._tables.write_entries(differences.entries | entries)
 
         tombstones = {}
         holders: set[str] = set()
-        for deletion in differences.deletions:
+        for deletion in (*differences.deletions, *hidden):
             if public_id := deletion.entry.deletion_digest:
                 # Several rows can be about one thing, such as an order. Then only an equal deletion has the same ID.
                 found = self._tables.find_holders(public_id[:_HALF])
                 holders.update(found if len(found) < 2 else self._tables.find_holders(public_id))
                 if self._has_default_key(deletion):
-                    event_id = deleted[deletion.key].event_id
+                    event_id = (entries if deletion.is_hidden else deleted)[deletion.key].event_id
                     tombstones[event_id] = Entry("", event_id, deletion.key, public_id)
 
         self._tables.write_entries(tombstones, are_tombstones=True)
@@ -134,7 +141,7 @@ class Ledger:
         for to, group in groupby(changes, key=lambda change: change.to):
             event_ids += self._database.add_all(self._tables.connection, [change.event for change in group], to)
         pairs = zip(changes, event_ids, strict=True)
-        return {key: Entry(entry.digest, event_id, *entry[2:]) for (key, _, entry, _), event_id in pairs}
+        return {change.key: change.to_entry(event_id) for change, event_id in pairs}
 
     def _has_other_id(self, key: str, row: Any, old: Entry, new: Entry) -> bool:
         """Return True if the row's deletion event has changed, unless that event names the row by its primary key."""
@@ -145,7 +152,7 @@ class Ledger:
 
         other_key = ("2" if key.endswith("1") else "1").zfill(32)  # This is a small integer, a text and a UUID.
         with self._publication.replacing_key(row, other_key):
-            other, other_digest = self._encode_deletion(other_key, row)
+            other, other_digest = self._encode_deletion(other_key, self._describe(other_key, row, deleted=True))
         if other_digest[_HALF:] == new.deletion_digest[_HALF:]:
             return True
 
@@ -185,9 +192,16 @@ class Ledger:
         return True
 
     def _build(self, key: str, row: Any, *, with_deletion: bool) -> Change:
-        event = self._to_event(key, self._publication.describe(row, deleted=False))
-        deletion = self._encode_deletion(key, row) if with_deletion else (None, None)
-        return Change(key, event, Entry(self._hash_contents(event), "", *deletion))
+        event = self._describe(key, row, deleted=False)
+        if not with_deletion:
+            return Change(key, event, Entry(self._hash_contents(event), ""))
+
+        deletion = self._describe(key, row, deleted=True)
+        entry = Entry(self._hash_contents(event), "", *self._encode_deletion(key, deletion))
+        return Change(key, event, entry, is_hidden=self._hash_contents(deletion) == entry.digest)
+
+    def _describe(self, key: str, row: Any, *, deleted: bool) -> Event[Any]:
+        return self._to_event(key, self._publication.describe(row, deleted=deleted))
 
     def _build_deletion(self, key: Any, entry: Entry | None) -> list[Change]:
         """Return the deletion, or nothing if it needs the row and the row has had no event."""
@@ -225,10 +239,9 @@ class Ledger:
             return event
         return replace(event, key=ordering_key)
 
-    def _encode_deletion(self, key: str, row: Any) -> tuple[str, str]:
+    def _encode_deletion(self, key: str, event: Event[Any]) -> tuple[str, str]:
         """Return the ``deletion`` and the ``deletion_digest`` of a row's entry."""
         name = self._publication.name
-        event = self._to_event(key, self._publication.describe(row, deleted=True))
         (draft,) = self._database.drafter.drafts([event], None, _NO_LIMITS)
         message = draft.message
         stored = {

@@ -165,3 +165,33 @@ def test_a_deletion_event_that_rows_share_is_refused_until_it_has_the_primary_ke
     items.declare(deletion=("id", "stock"), key=lambda _: None)
     items.assert_exact()
     assert [kind for _, kind, _ in items.events()] == ["item.changed"] * 3
+
+
+@on_databases("sqlite")
+@each_style
+@pytest.mark.parametrize("hidden", [[3], [3, 4, 5], range(300, 303)], ids=["one", "several", "in a later batch"])
+def test_a_hidden_row_does_not_delete_the_row_that_has_its_id(create_items: Callable, style: dict, hidden) -> None:
+    items = create_items(**style)
+    items.execute(*(f"INSERT INTO items VALUES ({key}, 'X{key}', 1)" for key in range(10, max(11, hidden[0]))))
+    items.execute(*(f"INSERT INTO items VALUES ({key}, 'A', -1)" for key in hidden))
+    items.assert_exact()
+    list(items.builder.check(force=True))
+    items.assert_exact()
+
+    for change in ("stock = -stock WHERE id IN (1, {})", "stock = stock WHERE id <> {}", "stock = -1 WHERE id = {}"):
+        items.execute(f"UPDATE items SET {change.format(hidden[0])}")
+        items.assert_exact()
+
+
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+def test_the_id_of_a_hidden_row_cannot_pass_to_another_default_ordering_key(create_items: Callable) -> None:
+    items = create_items(key=lambda _: None)
+    items.execute("UPDATE items SET stock = -1 WHERE id = 2")
+    items.builder.build_all()
+    items.execute("INSERT INTO items VALUES (0, 'B', 3)")
+    items.builder.build_all()
+    assert "Event(key=" in read_failures(items)["0"]
+
+    items.execute("DELETE FROM pillarbox_ready", "DELETE FROM pillarbox_event")  # The consumers have caught up.
+    items.declare()
+    items.assert_exact()

@@ -185,7 +185,9 @@ class Tables:
                 f"('{name}', ?, '{each.digest}', '{each.event_id}', {'?, ?' if each.deletion else 'NULL, NULL'})"
                 for each in entries.values()
             ]
-            values = [value for key, entry in entries.items() for value in (key, *filter(None, entry[2:]))]
+            values = [
+                value for key, entry in entries.items() for value in (key, *(entry[2:] if entry.deletion else ()))
+            ]
             insert = f"REPLACE INTO pillarbox_ledger (publication, {_LEDGER_COLUMNS})"
             self.execute(f"{insert} VALUES {', '.join(rows)}", *values)
 
