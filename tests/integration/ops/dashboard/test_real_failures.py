@@ -82,8 +82,17 @@ def rabbitmq(rabbitmq_url: str) -> Iterator[Broker]:
 @pytest.mark.parametrize("action", ["replay", "discard", "redirect"])
 @pytest.mark.parametrize("name", [pytest.param("kafka", marks=pytest.mark.kafka), "rabbitmq"])
 def test_a_rejected_event_is_repaired_and_the_broker_has_what_the_dashboard_says(
-    request: pytest.FixtureRequest, dashboard: DashboardHarness, inline: Inline, name: str, action: str
+    request: pytest.FixtureRequest,
+    dashboard: DashboardHarness,
+    inline: Inline,
+    monkeypatch: pytest.MonkeyPatch,
+    name: str,
+    action: str,
 ) -> None:
+    # RabbitMQ's rejection counts as an outage, so the relay could send the event by itself, before the replay.
+    for delay in ("outages.MIN_PROBE_DELAY", "outages.MAX_PROBE_DELAY", "retries.MAX_PROBE_DELAY"):
+        monkeypatch.setattr(f"pillarbox.core.relay.{delay}", FOREVER)
+
     broker = request.getfixturevalue(name)
     shop = Shop(dashboard.shop.database, broker.url)
     settings = RelaySettings(poll_max=0.05, retry=RetryPolicy(base=FOREVER, cap=FOREVER, jitter=False))
