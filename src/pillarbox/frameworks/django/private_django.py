@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import sys
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
@@ -45,3 +46,25 @@ def use_begin_mode(db: Any, mode: str | None) -> Iterator[None]:
         yield
     finally:
         del db._start_transaction_under_autocommit
+
+
+class _DefaultManagersCache(dict[str, Any]):
+    """A row's prefetched relations. Django does not say which manager asks for one, so this looks at the caller."""
+
+    def __getitem__(self, name: str) -> Any:
+        manager: Any = sys._getframe(1).f_locals.get("self")
+        is_related_manager = hasattr(manager, "instance") and callable(manager)
+        if is_related_manager and type(manager).__base__ is not type(manager.model._meta.default_manager):
+            raise KeyError(name)  # The manager then runs its own query.
+        return super().__getitem__(name)
+
+
+@private_api("Django", "give to_event the rows of the manager that it names")
+def reserve_prefetched_rows(rows: Iterable[Any]) -> None:
+    """Keep ``product.reviews(manager="approved")`` from returning the rows that the default manager has prefetched."""
+    for row in rows:
+        cache = getattr(row, "_prefetched_objects_cache", {})
+        if row is not None and not isinstance(cache, _DefaultManagersCache):
+            row._prefetched_objects_cache = _DefaultManagersCache(cache)
+            for related in (row._state.fields_cache.values(), *cache.values()):
+                reserve_prefetched_rows(related)

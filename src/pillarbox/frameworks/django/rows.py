@@ -30,6 +30,7 @@ from pillarbox.events.event import Event
 from pillarbox.frameworks.django import conf, outbox
 from pillarbox.frameworks.django.changes import list_declarations
 from pillarbox.frameworks.django.primary_reads import reading_from_primary
+from pillarbox.frameworks.django.private_django import reserve_prefetched_rows
 from pillarbox.frameworks.django.transactions import borrow_connection
 from pillarbox.support.text.logs import get_logger
 
@@ -295,6 +296,7 @@ class _ModelPublication(Publication):
             prefetch_related_objects(rows, *self._list_prefetches(""))
             self._read_in_advance = dict(self._undeclared)  # A manager's filters and annotations can join any table.
             prefetch_related_objects(rows, *self._plain_lookups)
+            reserve_prefetched_rows(rows if self._relations else ())
             yield {row.pk: row for row in rows}
 
     def _list_prefetches(self, parent: str) -> Iterator[Any]:

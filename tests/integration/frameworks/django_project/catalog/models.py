@@ -143,10 +143,18 @@ class Store(models.Model):
         }
 
 
+class PaidContracts(models.Manager):
+    def get_queryset(self):
+        return super().get_queryset().filter(fee__gt=0)
+
+
 class Contract(models.Model):
     store = models.ForeignKey(Store, models.CASCADE)
     author = models.ForeignKey(Author, models.CASCADE)
     fee = models.IntegerField(default=0)
+
+    objects = models.Manager()
+    paid = PaidContracts()
 
 
 def describe_values(row, deleted):
