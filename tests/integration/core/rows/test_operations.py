@@ -60,6 +60,15 @@ def test_status_names_a_failing_row_and_a_scheduled_relay_fails(catalog: Catalog
     assert not read_findings(run)
 
 
+@on_databases("postgres")
+def test_the_marker_of_a_failing_row_does_not_look_like_a_sequence_that_is_behind(catalog: Catalog, run: Run) -> None:
+    catalog.execute("UPDATE products SET name = 'invalid' WHERE id = 1")
+    catalog.builder.build_all()
+
+    report = run("doctor", "--only", "sequence-cache")
+    assert (report.code, "is ahead of its table" in report.out) == (0, True), report.out
+
+
 @on_databases("sqlite")
 def test_status_reports_no_builder_old_markers_and_missing_triggers(catalog: Catalog, run: Run) -> None:
     assert "No process builds" in read_findings(run)["rows-waiting"]
