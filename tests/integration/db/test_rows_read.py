@@ -103,7 +103,9 @@ EXCEPTIONS = {
     "ops.sql.parked_health:_read_groups": ALL_PARKED,
     "ops.sql.parked_health:read_page": Allowance(3 * PARKED_EVENTS, "SQLite sorts a consumer's parked events"),
     "core.inbox.sql.claims:Claimant._select_scheduled": ALL_CONSUMER_HOLDS,
-    "ops.sql.consumer_failures:find_holds": RANKED_HOLDS,
+    "ops.sql.consumer_failures:find_holds": Allowance(
+        4 * (SIZE + PARKED_EVENTS), "groups a consumer's holds with its parked events, which `max_parked` limits"
+    ),
     "ops.sql.consumer_failures:list_consumers": ALL_CONSUMER_HOLDS,
     "ops.sql.inbox:list_consumers": ALL_CONSUMER_HOLDS,
     "core.relay.sql.repair.unsent:replace_errors": ALL_RELAY_HOLDS,
@@ -118,8 +120,8 @@ EXCEPTIONS = {
     "core.relay.sql.repair.redirect:Redirect._iter_rows": Allowance(3 * SIZE, "`redirect` searches all unsent events"),
     "ops.sql.facts:read_write_rate": Allowance(21_000, "reads the newest 10,000 events, which MySQL counts twice"),
     "ops.repair.sql.erase:_erase_audit_texts": Allowance(SIZE + MAX_ROWS, "`erase` searches the whole audit log"),
-    "ops.repair.sql.erase:find_erasure_times": Allowance(SIZE, "`reprocess` reads all erasures from the audit logs"),
-    "core.retention.sql.pruned_period:read_pruned_until": Allowance(SIZE, "`reprocess` reads the prunes of 400 days"),
+    "ops.repair.sql.erase:find_erasure_times": Allowance(SIZE + MAX_ROWS, "`reprocess` reads all erasures"),
+    "core.retention.sql.pruned_period:read_pruned_until": Allowance(SIZE + MAX_ROWS, "`reprocess` reads all prunes"),
     "ops.repair.prune_preview:preview": Allowance(10 * SIZE, "`prune --dry-run` counts the events in each state"),
 }
 """The functions whose statements may read more than `MAX_ROWS`."""

@@ -12,7 +12,7 @@ from datetime import datetime
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import ColumnElement, Connection, and_, func, or_, select, type_coerce
+from sqlalchemy import ColumnElement, Connection, and_, func, null, or_, select, type_coerce, union_all
 from sqlalchemy.types import NullType
 
 from pillarbox.core.inbox.sql import parking
@@ -252,13 +252,18 @@ def find_holds(connection: Connection, consumer: str, limit: int, offset: int = 
     # A dead letter without a key also has a row in `pillarbox_inbox_hold`, but nothing can wait behind it.
     can_block = or_(_hold.due_at.is_not(None), _hold.key_hash < UNORDERED)
     conditions = HOLD_CONSUMER.in_([consumer]), can_block
-    in_hold = _parked.key_hash == _hold.key_hash, _parked.consumer == _hold.consumer
-    second_event = with_index(select(_parked.key_hash), inbox_parked).where(*in_hold).offset(1).limit(1)
-    order = second_event.scalar_subquery().is_(None), _hold.since, _hold.key_hash
 
-    hashes = list(
-        connection.scalars(select(_hold.key_hash).where(*conditions).order_by(*order).offset(offset).limit(limit))
-    )
+    # Looking for a second event in each hold would read three pages for each, and a join could be planned that way.
+    rows = union_all(
+        select(_hold.key_hash, _hold.since).where(*conditions),
+        select(_parked.key_hash, null()).where(_parked.consumer == consumer),
+    ).subquery()
+    since = func.min(rows.c.since)
+    blocks_nothing = func.count() <= 2  # It has only its own row, and that of its failed event.
+    holds = select(rows.c.key_hash).group_by(rows.c.key_hash).having(since.is_not(None))
+    page = holds.order_by(blocks_nothing, since, rows.c.key_hash).offset(offset).limit(limit)
+
+    hashes = list(connection.scalars(page))
     total = connection.scalar(select(func.count()).where(*conditions)) or 0
     return hashes, total
 

@@ -61,7 +61,7 @@ def test_an_operator_finds_and_repairs_failures(
         page.go(f"event?id={gone}").assert_text(f"Dead letter in {name}", "answered 410")
         page.go(f"ack?cause=consumer-dead-letters&subject={name}").send().assert_text("Acknowledged by ann")
 
-        form = page.go("failures").assert_text("3 failed events, 2 reasons").click("Replay…")
+        form = page.go("failures").assert_text("3 failed events, 1 reason", "503 in 2 events").click("replay these…")
         failing.remove(503)
         form.send(first="1").assert_text("the consumer handled it").send().assert_text("the consumer handled it")
         page.go("failures").click("Discard…").assert_text("answered 410").send(number="1")
