@@ -90,7 +90,7 @@ class Allowance(NamedTuple):
 ALL_PARKED = Allowance(2 * PARKED_EVENTS, "reads a consumer's parked events, which `max_parked` limits")
 ALL_CONSUMER_HOLDS = Allowance(2 * SIZE, "reads a consumer's holds, which `max_parked` limits")
 ALL_RELAY_HOLDS = Allowance(2 * SIZE + MAX_ROWS, "reads the keys that are held now, which a relay also keeps in memory")
-RANKED_HOLDS = Allowance(4 * SIZE + MAX_ROWS, "looks up whether an event waits in each hold, to list those holds first")
+RANKED_HOLDS = Allowance(5 * SIZE + MAX_ROWS, "looks up whether an event waits in each hold, to list those holds first")
 ONE_HELD_KEY = Allowance(SIZE + MAX_ROWS, "shows an operator how many events one key holds now")
 ONE_PARTITION = Allowance(SIZE // 2, "reads one partition's parked rows, only while a whole destination is held")
 

@@ -287,7 +287,8 @@ def _find_awaited_ids(connection: Connection, ids: Sequence[int], scope: PruneSc
         return set()
 
     dialect = dialect_of(connection)
-    age = f"SELECT MIN({clock.age(connection, 'r.sent_at')}) FROM pillarbox_receipt r WHERE r.id = t.id"
+    receipts = f"pillarbox_receipt r{dialect.force_index()}"
+    age = f"SELECT MIN({clock.age(connection, 'r.sent_at')}) FROM {receipts} WHERE r.id = t.id"
     columns = f"id, destination, more_destinations, ({age})"
 
     awaited = set()
