@@ -173,7 +173,7 @@ def test_a_consumer_that_has_not_connected_yet_does_not_seem_to_have_caught_up(s
     consumer = shop.harness.recording_consumer(shop.name, broker=f"redis://127.0.0.1:{free_port()}")
 
     with pytest.raises(BrokerUnavailableError):
-        consumer.start(0.5)
+        consumer.start()
     assert shop.prune(PILLARBOX_BROKER="database") == 0
 
 
