@@ -61,12 +61,15 @@ def test_status_names_a_failing_row_and_a_scheduled_relay_fails(catalog: Catalog
 
 
 @on_databases("postgres")
-def test_the_marker_of_a_failing_row_does_not_look_like_a_sequence_that_is_behind(catalog: Catalog, run: Run) -> None:
+def test_the_doctor_checks_the_markers_sequence_without_those_of_failing_rows(catalog: Catalog, run: Run) -> None:
     catalog.execute("UPDATE products SET name = 'invalid' WHERE id = 1")
     catalog.builder.build_all()
 
     report = run("doctor", "--only", "sequence-cache")
-    assert (report.code, "is ahead of its table" in report.out) == (0, True), report.out
+    assert (report.code, "marker_id_seq is ahead of its table" in report.out) == (0, True), report.out
+
+    catalog.execute("UPDATE products SET name = 'new'", "ALTER SEQUENCE pillarbox_marker_marker_id_seq RESTART")
+    assert "marker_id_seq is behind" in run("doctor", "--only", "sequence-cache").out
 
 
 @on_databases("sqlite")

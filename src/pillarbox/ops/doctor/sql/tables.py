@@ -15,6 +15,7 @@ from pillarbox.core.relay.sql.sqlite import SqliteStatements
 from pillarbox.core.relay.store import Span
 from pillarbox.core.retention.sql.inbox_selection import iter_consumers
 from pillarbox.db import clock
+from pillarbox.db.markers import Priority
 from pillarbox.db.naming import naming_of
 from pillarbox.db.sql.event_rows import parse_more_destinations
 from pillarbox.events.destination import Destination, is_task
@@ -25,6 +26,12 @@ SAMPLE_SIZE: Final = 1_000
 _MAX_CONSUMERS: Final = 20
 
 # PostgreSQL's sequences
+
+# The ID is the last column of a marker's primary key. That of a failed row is a hash, and not from the sequence.
+_HIGHEST_MARKER_ID: Final = f"""
+    SELECT max((SELECT max(marker_id) FROM pillarbox_marker WHERE publication = p.publication AND priority = n))
+    FROM pillarbox_publication p, generate_series(0, {Priority.FAILED - 1}) n
+"""
 
 
 class OwnedSequence(NamedTuple):
@@ -49,10 +56,9 @@ def find_sequences(connection: Connection, tables: Collection[str]) -> list[Owne
 
 def is_behind_table(connection: Connection, sequence: OwnedSequence) -> bool:
     """Return whether the table has an ID that the sequence has yet to generate."""
-    sql = (
-        f"SELECT last_value + CAST(is_called AS int) <= (SELECT max({sequence.column}) FROM {sequence.table})"
-        f" FROM {sequence.name}"
-    )
+    is_marker = sequence.column == "marker_id"
+    highest = _HIGHEST_MARKER_ID if is_marker else f"SELECT max({sequence.column}) FROM {sequence.table}"
+    sql = f"SELECT last_value + CAST(is_called AS int) <= ({highest}) FROM {sequence.name}"
     return bool(connection.scalar(text(sql)))
 
 
