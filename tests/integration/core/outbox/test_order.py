@@ -248,6 +248,23 @@ def test_an_event_whose_type_is_a_space_is_not_lost_in_a_move(item: Item) -> Non
     assert item.queued() == ["other", " "]
 
 
+@on_drivers("mariadb-pymysql")
+@pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ"])
+def test_mariadb_keeps_the_order_without_skipping_locked_rows(item: Item, level: str) -> None:
+    """It queues for each such row, so one in about fifty simultaneous commits would end in a deadlock."""
+    with item.engine.connect().execution_options(isolation_level="READ COMMITTED") as connection:
+        connection.execute(text(f"SET TRANSACTION ISOLATION LEVEL {level}"))
+        connection.execute(text("SELECT COUNT(*) FROM orders"))
+        item.add(connection, "mine")
+        item.overtake()
+        connection.execute(text("INSERT INTO orders (name) VALUES ('mine')"))
+        statements = record_statements(connection)
+        connection.commit()
+
+    assert item.queued() == ["other", "mine"]
+    assert not [statement for statement in statements if "SKIP LOCKED" in statement]
+
+
 @on_drivers("mysql-pymysql", "mariadb-pymysql")
 def test_events_move_in_a_session_with_safe_updates(item: Item) -> None:
     second = Item(item.engine)
