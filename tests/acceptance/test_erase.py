@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from sqlalchemy import create_engine, inspect
 
-from pillarbox import Event, Outbox, relay_for
+from pillarbox import Event, Outbox, install, relay_for
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.effects import Effects
 from pillarbox.ops.repair import effects
@@ -173,6 +173,21 @@ def test_a_service_that_no_setting_names_keeps_its_message_dead_letter_and_effec
     assert ([*tables_with(database, ANN)], {*tables_with(database, BOB)}) == ([], with_bob)
     assert inline.run("erase", "user", "7", "--yes", "--include-unknown", env=acme.env).code == 0
     assert [*tables_with(database, BOB)] == []
+
+
+def test_selecting_only_the_consuming_service_does_not_report_success_without_erasing(inline: Inline) -> None:
+    shop = Shop.create(f"sqlite:///{inline.folder / 'shop.db'}", "")
+    mail = Shop(f"sqlite:///{inline.folder / 'mail.db'}", "")
+    install(mail.database, ["inbox"])
+    park(mail, publish(shop, ANN), ANN)
+    (inline.folder / "pillarbox.toml").write_text(
+        f'[outboxes.shop]\ndatabase = "{shop.database}"\n[outboxes.mail]\ndatabase = "{mail.database}"\n'
+    )
+    erase = ("erase", "user", "7", "--outbox", "mail", "--yes")
+
+    assert (inline.run(*erase).code, [*tables_with(mail.database, ANN)]) == (1, ["pillarbox_inbox_parked"])
+    assert (inline.run(*erase, "--include-unknown").code, [*tables_with(mail.database, ANN)]) == (0, [])
+    assert [*tables_with(shop.database, ANN)] == ["pillarbox_event"]
 
 
 def test_another_tenant_keeps_its_dead_letter_in_a_shared_inbox(inline: Inline, sqlite_url: str) -> None:

@@ -98,6 +98,17 @@ def _map_responding(
     return map_concurrently(check_and_work, outboxes)
 
 
+def is_consuming_service(config: Config, configured: Mapping[str, Config]) -> bool:
+    """Return True for one of several databases that has only an inbox. A single such database is the wrong one."""
+    from pillarbox.db.inspection import is_inbox_only
+    from pillarbox.wiring.databases import open_installation
+
+    if len(configured) == 1:
+        return False
+    with open_installation(config) as transactions:
+        return transactions.read(is_inbox_only)
+
+
 def without_errors(outcomes: Mapping[str, T | PillarboxError]) -> dict[str, T]:
     return {name: outcome for name, outcome in outcomes.items() if not isinstance(outcome, PillarboxError)}
 

@@ -12,7 +12,7 @@ import typer
 from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, command, confirm, reject_options
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import Yes, option
-from pillarbox.cli.outboxes import run_on_outboxes
+from pillarbox.cli.outboxes import is_consuming_service, run_on_outboxes
 from pillarbox.cli.output import print_lines
 from pillarbox.errors import ConfigError
 from pillarbox.support.text.wording import counted
@@ -146,6 +146,9 @@ def unpublish(
         confirm(context, f"Stop recording the changes of {name}?", "this discards its markers; pass --yes to confirm")
 
     def remove(config: Config) -> Result:
+        if is_consuming_service(config, context.configured_outboxes()):
+            return Result({"name": name}, lambda: "This database has only an inbox.", empty=True)
+
         with open_checked_engine(config, timeouts=MIGRATION_TIMEOUTS) as engine:
             count = remove_publication(Transactions(engine, tries=1), naming_of(engine), name)
 
