@@ -75,7 +75,7 @@ RULES: Final = (
         before_add=still_open.refuse_unsafe_savepoint,
         only="sqlite",
     ),
-    Rule("PB-025", "A transaction's events have a limited size.", started_by="core/outbox/writing.py"),
+    Rule("PB-025", "A transaction's events have a limited size.", started_by="core/outbox/drafts.py"),
     Rule(
         "PB-028",
         "A forked process adds no event on its parent's connection.",

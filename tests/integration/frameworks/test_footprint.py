@@ -23,6 +23,7 @@ NOT_FOR_PRODUCERS = {
     *(f"pillarbox.{name}" for name in ("core.relay", "core.consumer", "core.retention", "ops", "cli", "testing")),
 }
 NOT_FOR_ADD = NOT_FOR_PRODUCERS | {"sqlalchemy.orm", "pydantic", "pillarbox.brokers", "pillarbox.core.inbox"}
+NOT_FOR_ADD |= {"pillarbox.guards.watch_sqlalchemy"}  # It would also listen to all of the process's engines.
 NOT_FOR_THE_APP = NOT_FOR_ADD | {"sqlalchemy", "msgspec", "pillarbox.core", "pillarbox.events"}
 
 MAX_MEGABYTES_AFTER_ADD = 20 if sys.version_info < (3, 12) else 23

@@ -1,4 +1,4 @@
-"""Insert events in the caller's transaction, with SQLAlchemy or Django. ``guards/rules.py`` lists the checks."""
+"""Insert events in the caller's SQLAlchemy or plain transaction. ``guards/rules.py`` lists the checks."""
 
 from __future__ import annotations
 
@@ -9,26 +9,16 @@ from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError
 
 from pillarbox.core.outbox import ordering
-from pillarbox.core.outbox.drafts import SizeLimits, total_size
+from pillarbox.core.outbox.drafts import SizeLimits, check_add, total_size
 from pillarbox.core.outbox.sql.insert import ConnectionExecutor, Inserted, Row, insert_with, refuse_xa_under_debezium
 from pillarbox.core.outbox.sql.tables import TableInfo, translate_insert_error
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.notify import disable_notify_if_two_phase
 from pillarbox.errors import UnsupportedWithDebeziumError
-from pillarbox.guards import rules
 from pillarbox.guards.history import AddCall, WatchedConnection
 from pillarbox.guards.watch_sqlalchemy import watch
 from pillarbox.support import faultpoints
-
-
-def check_add(watched: WatchedConnection, rows: Sequence[Row], limits: SizeLimits) -> tuple[int, int]:
-    """Raise an error unless these rows may join the transaction. Return its new number of events, and their size."""
-    rules.before_add(watched)
-    event_count, size = watched.history.totals
-    totals = event_count + len(rows), size + total_size(rows)
-    limits.check(*totals)
-    return totals
 
 
 def write(
