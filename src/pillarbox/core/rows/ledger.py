@@ -115,10 +115,11 @@ class Ledger:
 
     def apply(self, differences: Differences) -> None:
         """Add the deletions and then the other events, and record them in the ledger."""
-        deleted = self._add(differences.deletions)
+        # A hidden row has already published its deletion, and another row may have its ID by now.
+        deleted = self._add([deletion for deletion in differences.deletions if not deletion.entry.is_hidden])
         hidden = [change for change in differences.changes.values() if change.is_hidden]
         entries = self._add([*hidden, *(change for change in differences.changes.values() if not change.is_hidden)])
-        self._tables.delete_entries(list(deleted))
+        self._tables.delete_entries([deletion.key for deletion in differences.deletions])
         self._tables.write_entries(differences.entries | entries)
 
         tombstones = {}

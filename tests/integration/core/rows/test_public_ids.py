@@ -195,3 +195,35 @@ def test_the_id_of_a_hidden_row_cannot_pass_to_another_default_ordering_key(crea
     items.execute("DELETE FROM pillarbox_ready", "DELETE FROM pillarbox_event")  # The consumers have caught up.
     items.declare()
     items.assert_exact()
+
+
+@on_databases("sqlite")
+@each_style
+def test_purging_a_hidden_row_does_not_delete_the_row_that_has_taken_its_id(
+    create_items: Callable, style: dict
+) -> None:
+    items = create_items(**style)
+    for statement in (
+        "UPDATE items SET stock = -1 WHERE id = 1",
+        "INSERT INTO items VALUES (3, 'A', 3)",
+        "DELETE FROM items WHERE id = 1",
+    ):
+        items.execute(statement)
+        items.assert_exact()
+
+    assert items.execute("SELECT row_key FROM pillarbox_ledger ORDER BY row_key") == [("2",), ("3",)]
+
+
+@on_databases("sqlite")
+@each_style
+def test_rows_that_are_hidden_shown_and_purged_at_random_keep_the_copy_exact(
+    create_items: Callable, style: dict
+) -> None:
+    items, rng = create_items(**style), random.Random(1)
+    for _ in range(150):
+        key, public_id, stock = rng.randrange(5), rng.choice("AB"), rng.choice((-2, -1, 1, 2))
+        items.execute(f"DELETE FROM items WHERE id = {key}")
+        if rng.random() < 0.75 and (stock < 0 or public_id not in items.rows()):
+            items.execute(f"INSERT INTO items VALUES ({key}, '{public_id}', {stock})")
+        if rng.random() < 0.6:
+            items.assert_exact()
