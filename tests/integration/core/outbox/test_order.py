@@ -605,6 +605,20 @@ def test_a_writer_that_may_not_move_events_works_while_nothing_overtakes_it(item
     assert item.queued() == ["other", "mine"]
 
 
+@on_drivers("mysql57-pymysql", "mariadb-pymysql", "mariadb102-pymysql")
+def test_a_writer_that_may_not_move_events_does_not_wait_for_an_open_transaction(item: Item) -> None:
+    """That one may be waiting for the writer's locks."""
+    with writer_that_only_inserts(item.engine) as writer, writer.connect() as connection, item.engine.begin() as other:
+        connection.execution_options(isolation_level="READ COMMITTED")
+        connection.execute(text("SET SESSION innodb_lock_wait_timeout = 1"))
+        item.add(connection, "mine")
+        item.update(connection, "mine")
+        item.add(other, "other")
+        connection.commit()
+
+    assert item.queued() == ["mine", "other"]
+
+
 @on_drivers("mysql-pymysql", "mysql57-pymysql", "mariadb-pymysql")
 @pytest.mark.parametrize("privileges", [(), ("DELETE",)], ids=["inserts", "also-deletes"])
 def test_a_writer_that_may_not_move_events_of_two_keys_is_refused_only_if_one_was_overtaken(
