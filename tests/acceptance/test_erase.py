@@ -175,19 +175,43 @@ def test_a_service_that_no_setting_names_keeps_its_message_dead_letter_and_effec
     assert [*tables_with(database, BOB)] == []
 
 
-def test_selecting_only_the_consuming_service_does_not_report_success_without_erasing(inline: Inline) -> None:
+@pytest.mark.parametrize("parts", [["inbox"], ["outbox", "inbox"]], ids=["only an inbox", "also an outbox"])
+def test_selecting_only_the_consuming_service_names_the_outbox_to_select(inline: Inline, parts: list[str]) -> None:
     shop = Shop.create(f"sqlite:///{inline.folder / 'shop.db'}", "")
     mail = Shop(f"sqlite:///{inline.folder / 'mail.db'}", "")
-    install(mail.database, ["inbox"])
+    install(mail.database, parts)
     park(mail, publish(shop, ANN), ANN)
     (inline.folder / "pillarbox.toml").write_text(
         f'[outboxes.shop]\ndatabase = "{shop.database}"\n[outboxes.mail]\ndatabase = "{mail.database}"\n'
     )
-    erase = ("erase", "user", "7", "--outbox", "mail", "--yes")
+    erase = ("erase", "user", "7", "--yes", "--cancel-unsent")
 
-    assert (inline.run(*erase).code, [*tables_with(mail.database, ANN)]) == (1, ["pillarbox_inbox_parked"])
-    assert (inline.run(*erase, "--include-unknown").code, [*tables_with(mail.database, ANN)]) == (0, [])
-    assert [*tables_with(shop.database, ANN)] == ["pillarbox_event"]
+    for options in ((), ("--include-unknown",)):
+        left = inline.run(*erase, "--outbox", "mail", *options)
+        assert (left.code, "--outbox shop" in left.out) == (1, True)
+        assert [*tables_with(mail.database, ANN)] == ["pillarbox_inbox_parked"]
+    assert inline.run("unpublish", "products", "--outbox", "mail", "--yes").code == 1
+
+    assert inline.run(*erase, "--outbox", "shop", "--inbox", mail.database).code == 0
+    assert [*tables_with(mail.database, ANN), *tables_with(shop.database, ANN)] == []
+
+
+@pytest.mark.parametrize("inbox_is_separate", [False, True])
+def test_a_tenant_without_the_aggregate_succeeds_beside_one_that_has_it(
+    inline: Inline, inbox_is_separate: bool
+) -> None:
+    shared, separate = (f"sqlite:///{inline.folder / name}" for name in ("shared.db", "separate.db"))
+    Shop.create(shared, "", "acme_")
+    globex = Shop.create(shared, "", "globex_")
+    consumer = Shop.create(separate, "") if inbox_is_separate else globex
+    park(consumer, publish(globex, BOB), BOB)
+    (inline.folder / "pillarbox.toml").write_text(
+        "".join(f'[outboxes.{name}]\ndatabase = "{shared}"\ntable_prefix = "{name}_"\n' for name in ("acme", "globex"))
+    )
+
+    options = ("--outbox", "acme", "--inbox", consumer.database, "--include-unknown", "--yes")
+    assert inline.run("erase", "user", "7", *options).code == 0
+    assert "pillarbox_inbox_parked" in tables_with(consumer.database, BOB)
 
 
 def test_another_tenant_keeps_its_dead_letter_in_a_shared_inbox(inline: Inline, sqlite_url: str) -> None:

@@ -35,6 +35,7 @@ class Command:
         exit_code: None if it depends on the layout.
         needs_selection: The command must refuse to run without `--outbox`.
         needs_all_outboxes: The command rightly fails on a half without an outbox, so that half is never selected.
+        needs_producer: On a half without an outbox alone, the command must exit with 1 and change only audit logs.
         prepare: Changes the history of each outbox, selected or not, for this command only.
     """
 
@@ -45,6 +46,7 @@ class Command:
     exit_code: int | None = 0
     needs_selection: bool = False
     needs_all_outboxes: bool = False
+    needs_producer: bool = False
     prepare: Callable[[Deployment, Half], None] | None = None
 
 
@@ -116,6 +118,7 @@ class _Checker:
             line += f" --outbox {selected[0].name}"
 
         is_refused = command.needs_selection and len(selected) > 1
+        lacks_producer = command.needs_producer and not any(half in self._producers for half in selected)
         selected_parts = {part for half in selected for part in half.parts.values() if not is_refused}
         parts = selected_parts & {part for half in producers for part in _list_parts(half).values()}
         reached = [half for half in producers if _list_parts(half)[command.needs] in parts]
@@ -124,6 +127,8 @@ class _Checker:
             finished = self._deployment.run(*line.split())
             if is_refused:
                 assert (finished.code, "--outbox" in finished.err) == (3, True), finished
+            elif lacks_producer:
+                assert (finished.code, "--outbox" in finished.out) == (1, True), finished
             elif reached and command.exit_code is not None:
                 assert finished.code == command.exit_code, finished
             assert "unexpected" not in finished.err, finished
@@ -137,7 +142,7 @@ class _Checker:
 
         other = self._describe_other_outbox(selected)
         changes = {table: condition.format(**values, **other) for table, condition in command.changes.items()}
-        self._compare(line, run, changes, parts)
+        self._compare(line, run, _AUDIT_LOGS if lacks_producer else changes, parts)
 
     def _describe_other_outbox(self, selected: list[Half]) -> dict[str, str]:
         for half in self._producers:

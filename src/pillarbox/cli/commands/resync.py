@@ -147,7 +147,7 @@ def unpublish(
 
     def remove(config: Config) -> Result:
         if is_consuming_service(config, context.configured_outboxes()):
-            return Result({"name": name}, lambda: "This database has only an inbox.", empty=True)
+            return Result({"name": name}, lambda: "This database has only an inbox.", ExitCode.FAILED, empty=True)
 
         with open_checked_engine(config, timeouts=MIGRATION_TIMEOUTS) as engine:
             count = remove_publication(Transactions(engine, tries=1), naming_of(engine), name)
