@@ -255,6 +255,17 @@ def test_check_without_privileges_is_unknown_until_the_suggested_grant_is_run(do
             doctor.assert_verdict(check, "pass", **since)
 
 
+def test_the_grants_for_the_sequences_include_each_table_that_the_check_reads(postgres_url: str) -> None:
+    doctor = DoctorHarness(postgres_url, "a_")
+    with doctor.user() as (name, doctor.settings["database"]):
+        doctor.execute(
+            f"GRANT SELECT ON ALL TABLES IN SCHEMA public TO {name}",
+            f"REVOKE SELECT ON pillarbox_a_publication FROM {name}",
+        )
+        doctor.apply_fix(doctor.assert_verdict("sequence-cache", "unknown"))
+        doctor.assert_verdict("sequence-cache", "pass")
+
+
 @pytest.mark.long
 @on_servers
 def test_read_only_user_gets_a_complete_report(doctor: DoctorHarness) -> None:
