@@ -6,6 +6,7 @@ stands for that ID, and three rules keep the copy exact:
 1. If a row gets another ID, its stored deletion is published before its new event.
 2. If another row has the ID of a published deletion, that row is published again. This includes the deletion that
    ``to_event`` returns for a *hidden* row, such as a soft-deleted one, whose entry therefore has no ID.
+   Deleting a hidden row repeats that event, unless another row has taken the ID.
 3. An ID must not pass between rows that have their default ordering keys, because their events could arrive in any
    order. To notice this, a *tombstone* in the ledger stands for each such deletion until its event is pruned.
 """
@@ -55,11 +56,15 @@ class Change(NamedTuple):
 
 @dataclass(slots=True)
 class Differences:
-    """How some rows differ from the ledger. ``entries`` has those of which only the deletion event has changed."""
+    """How some rows differ from the ledger.
+
+    ``entries`` has those of which only the deletion event has changed. ``purged`` has deleted ones that need no event.
+    """
 
     deletions: list[Change] = field(default_factory=list)
     changes: dict[str, Change] = field(default_factory=dict)
     entries: dict[str, Entry] = field(default_factory=dict)
+    purged: set[str] = field(default_factory=set)
     failures: dict[str, Exception] = field(default_factory=dict)
 
 
@@ -110,16 +115,16 @@ class Ledger:
                 if later_type in {get_event_type(each.event).name for each in own_events}:
                     differences.changes[change.key] = change
 
+        self._drop_outdated_deletions(differences, entries)
         self._refuse_unordered_ids(differences, entries)
         return differences
 
     def apply(self, differences: Differences) -> None:
         """Add the deletions and then the other events, and record them in the ledger."""
-        # A hidden row has already published its deletion, and another row may have its ID by now.
-        deleted = self._add([deletion for deletion in differences.deletions if not deletion.entry.is_hidden])
+        deleted = self._add(differences.deletions)
         hidden = [change for change in differences.changes.values() if change.is_hidden]
         entries = self._add([*hidden, *(change for change in differences.changes.values() if not change.is_hidden)])
-        self._tables.delete_entries([deletion.key for deletion in differences.deletions])
+        self._tables.delete_entries([*deleted, *differences.purged])
         self._tables.write_entries(differences.entries | entries)
 
         tombstones = {}
@@ -163,6 +168,18 @@ class Ledger:
                 fix="If copies use the primary key, order by it. Otherwise leave it out of the deletion event.",
             )
         return False
+
+    def _drop_outdated_deletions(self, differences: Differences, entries: dict[str, Entry]) -> None:
+        """Do not repeat the deletion of a hidden row whose ID another row has taken."""
+        visible = (change.entry.deletion_digest for change in differences.changes.values() if not change.is_hidden)
+        taken = {public_id[:_HALF] for public_id in visible if public_id}
+        for deletion in differences.deletions:
+            subject = (deletion.entry.deletion_digest or "")[:_HALF]
+            was_hidden = subject and not entries[deletion.key].deletion_digest
+            if was_hidden and (subject in taken or self._tables.find_holders(subject)):
+                differences.purged.add(deletion.key)
+
+        differences.deletions = [each for each in differences.deletions if each.key not in differences.purged]
 
     def _refuse_unordered_ids(self, differences: Differences, entries: dict[str, Entry]) -> None:
         """Fail each row with its default ordering key that takes the public ID of another row."""
@@ -211,7 +228,9 @@ class Ledger:
             payload = base64.b64decode(stored.pop("payload"))
             to = tuple(Destination(*destination) for destination in stored.pop("to"))
             aggregate = stored.pop("aggregate")
-            return [Change(str(key), Event(payload, aggregate=aggregate and tuple(aggregate), **stored), entry, to)]
+            event = Event(payload, aggregate=aggregate and tuple(aggregate), **stored)
+            public_id = self._hash_id(str(key), aggregate and aggregate[1], event.key, payload)
+            return [Change(str(key), event, entry._replace(deletion_digest=public_id), to)]
 
         try:
             returned = self._publication.describe_deleted(key)
@@ -242,7 +261,6 @@ class Ledger:
 
     def _encode_deletion(self, key: str, event: Event[Any]) -> tuple[str, str]:
         """Return the ``deletion`` and the ``deletion_digest`` of a row's entry."""
-        name = self._publication.name
         (draft,) = self._database.drafter.drafts([event], None, _NO_LIMITS)
         message = draft.message
         stored = {
@@ -256,9 +274,14 @@ class Ledger:
             "headers": dict(event.headers or {}),
             "ordered": event.ordered,
         }
-        contents = (message.aggregate_id, message.key if message.payload in _EMPTY_PAYLOADS else message.payload)
-        subject = message.aggregate_id or (contents if message.key == f"{name}:{key}" else message.key)
-        return json.dumps(stored), digest((name, subject))[:_HALF] + digest(contents)[:_HALF]
+        return json.dumps(stored), self._hash_id(key, message.aggregate_id, message.key, message.payload)
+
+    def _hash_id(self, key: str, aggregate_id: str | None, ordering_key: str | None, payload: bytes) -> str:
+        """Return the ``deletion_digest`` of a row's deletion event."""
+        name = self._publication.name
+        contents = (aggregate_id, ordering_key if payload in _EMPTY_PAYLOADS else payload)
+        subject = aggregate_id or (contents if ordering_key == f"{name}:{key}" else ordering_key)
+        return digest((name, subject))[:_HALF] + digest(contents)[:_HALF]
 
     def _hash_contents(self, event: Event[Any]) -> str:
         """Hash everything that a consumer gets, except the event's ID and time."""

@@ -227,3 +227,28 @@ def test_rows_that_are_hidden_shown_and_purged_at_random_keep_the_copy_exact(
             items.execute(f"INSERT INTO items VALUES ({key}, '{public_id}', {stock})")
         if rng.random() < 0.6:
             items.assert_exact()
+
+
+@on_databases("sqlite")
+@each_style
+def test_a_purged_row_has_no_event_if_a_row_of_the_same_batch_takes_its_id(create_items: Callable, style: dict) -> None:
+    items = create_items(**style)
+    items.execute("UPDATE items SET stock = -1")
+    items.assert_exact()
+    count = len(items.events())
+
+    items.execute("DELETE FROM items WHERE id = 1", "INSERT INTO items VALUES (3, 'A', 3)")
+    items.assert_exact()
+    assert [kind for _, kind, _ in items.events()[count:]] == ["item.changed"]
+
+
+@on_databases("sqlite")
+def test_a_deletion_is_published_although_it_equals_the_last_event(create_items: Callable) -> None:
+    """A `to_event` that ignores `deleted` looks the same. Its consumer needs the event to read the row again."""
+    items = create_items()
+    items.execute("UPDATE items SET stock = -1 WHERE id = 1")
+    items.assert_exact()
+    items.execute("DELETE FROM items WHERE id = 1")
+    items.assert_exact()
+
+    assert [kind for key, kind, _ in items.events() if key == "A"] == ["item.changed", "item.deleted", "item.deleted"]

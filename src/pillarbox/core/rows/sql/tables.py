@@ -57,11 +57,6 @@ class Entry(NamedTuple):
     deletion: str | None = None
     deletion_digest: str | None = None
 
-    @property
-    def is_hidden(self) -> bool:
-        """True if the row's last event was its deletion, so that it has no public ID."""
-        return self.deletion is not None and self.deletion_digest is None
-
 
 @dataclass(frozen=True, slots=True)
 class Tables:
