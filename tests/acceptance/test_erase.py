@@ -175,8 +175,8 @@ def test_a_service_that_no_setting_names_keeps_its_message_dead_letter_and_effec
     assert [*tables_with(database, BOB)] == []
 
 
-@pytest.mark.parametrize("parts", [["inbox"], ["outbox", "inbox"]], ids=["only an inbox", "also an outbox"])
-def test_selecting_only_the_consuming_service_names_the_outbox_to_select(inline: Inline, parts: list[str]) -> None:
+@pytest.mark.parametrize(("parts", "code"), [(["inbox"], 1), (["outbox", "inbox"], 0)], ids=["inbox", "both"])
+def test_selecting_only_the_consumer_names_the_outbox_to_select(inline: Inline, parts: list[str], code: int) -> None:
     shop = Shop.create(f"sqlite:///{inline.folder / 'shop.db'}", "")
     mail = Shop(f"sqlite:///{inline.folder / 'mail.db'}", "")
     install(mail.database, parts)
@@ -188,12 +188,25 @@ def test_selecting_only_the_consuming_service_names_the_outbox_to_select(inline:
 
     for options in ((), ("--include-unknown",)):
         left = inline.run(*erase, "--outbox", "mail", *options)
-        assert (left.code, "--outbox shop" in left.out) == (1, True)
+        assert (left.code, "1 event of the outbox shop" in left.out, "No event" in left.out) == (code, True, False)
         assert [*tables_with(mail.database, ANN)] == ["pillarbox_inbox_parked"]
     assert inline.run("unpublish", "products", "--outbox", "mail", "--yes").code == 1
 
     assert inline.run(*erase, "--outbox", "shop", "--inbox", mail.database).code == 0
     assert [*tables_with(mail.database, ANN), *tables_with(shop.database, ANN)] == []
+
+
+def test_selecting_only_an_inbox_fails_while_the_broker_has_the_message(inline: Inline) -> None:
+    _, _, log = create_tenants(inline, "log.db")
+    mail = f"sqlite:///{inline.folder / 'mail.db'}"
+    install(mail, ["inbox"])
+    (inline.folder / "pillarbox.toml").write_text(
+        f'broker = "database+{log}"\n[outboxes.mail]\ndatabase = "{mail}"\n'
+        + "".join(f'[outboxes.{name}]\ndatabase = "sqlite:///{name}.db"\n' for name in ("acme", "globex"))
+    )
+
+    left = inline.run("erase", "user", "7", "--outbox", "mail", "--yes", "--json")
+    assert (left.code, left.json["others"], left.json["unknown"]) == (1, {"acme": 1, "globex": 1}, 0)
 
 
 @pytest.mark.parametrize("inbox_is_separate", [False, True])
