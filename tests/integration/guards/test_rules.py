@@ -9,7 +9,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from sqlalchemy import NullPool, create_engine, text
+from sqlalchemy import Engine, NullPool, create_engine, text
 
 from pillarbox import Event, Outbox, errors, install, sqlite_engine
 from pillarbox.guards import rules
@@ -31,6 +31,13 @@ SETUP = {
         "CREATE PROCEDURE give_up() ROLLBACK",
     ],
 }
+
+
+def has_snapshot_isolation(engine: Engine) -> bool:
+    """It is the default since MariaDB 11.6."""
+    sql = "SHOW VARIABLES WHERE Variable_name = 'innodb_snapshot_isolation' AND Value = 'ON'"
+    with engine.connect() as connection:
+        return engine.name == "mysql" and bool(connection.exec_driver_sql(sql).all())
 
 
 def expect(place: str, server: str, driver: str) -> dict[str, list[object]]:
@@ -75,12 +82,18 @@ def test_each_program_has_the_same_outcome_in_each_place(
     url = database_url.replace("+psycopg", f"+{driver}")  # The project hides the other driver of PostgreSQL.
     output = run_script(project, f"from tests.support.programs.guard_rules import main; main({url!r})")
 
-    (outcomes,) = re.findall(r"^outcomes: (.*)", output, re.MULTILINE)
-    assert json.loads(outcomes) == {
+    (outcomes,) = map(json.loads, re.findall(r"^outcomes: (.*)", output, re.MULTILINE))
+    expected = {
         f"{program}.{place}": outcome
         for place in PLACES
         for program, outcome in expect(place, engine.name, driver).items()
     }
+    if has_snapshot_isolation(engine):  # The server refuses an overtaken write, and a handler then runs again.
+        for name in (f"be_overtaken.{place}" for place in PLACES):
+            error, price, prices = outcomes.pop(name)
+            assert (price, "Record has changed" in error) == (prices[-1], price != expected.pop(name)[1]), name
+
+    assert outcomes == expected
 
 
 def test_a_rule_runs_everywhere_unless_it_says_where(monkeypatch: pytest.MonkeyPatch) -> None:
