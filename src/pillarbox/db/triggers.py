@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, nullcontext
 from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
@@ -18,8 +19,9 @@ from sqlalchemy.exc import DBAPIError
 from pillarbox.db import notify
 from pillarbox.db.dialects import MYSQL, POSTGRES, SQLITE, dialect_of, quote_name
 from pillarbox.db.markers import Priority, insert_marker_sql, request_check_sql
-from pillarbox.db.naming import Naming, add_prefix
+from pillarbox.db.naming import PLAIN, Naming, add_prefix
 from pillarbox.db.raw_sql import execute
+from pillarbox.errors import MigrationLockedError
 
 CHANNEL_SQL: Final = notify.CHANNEL_SQL.replace("pillarbox_ready", "pillarbox_marker")
 """The channel on which PostgreSQL announces new markers."""
@@ -162,6 +164,23 @@ def has_column(connection: Connection, column: KeyColumn) -> bool:
     return bool(execute(connection, _SELECT_COLUMN[dialect], table, column.name).all())
 
 
+@contextmanager
+def lock_on_mysql(connection: Connection) -> Iterator[None]:
+    """Let one process at a time change a database's triggers, or else MySQL deadlocks or misses its trigger files.
+
+    This waits as long as a statement waits for its table, and then raises PB-009.
+    """
+    name = PLAIN.mysql_lock("pillarbox.triggers.")
+    if execute(connection, f"SELECT GET_LOCK({name}, @@lock_wait_timeout)").scalar_one() != 1:
+        raise MigrationLockedError("Another process is still changing the triggers of published models.")
+
+    try:
+        yield
+    finally:
+        if not connection.invalidated:
+            execute(connection, f"SELECT RELEASE_LOCK({name})").all()
+
+
 def drop_trigger(connection: Connection, naming: Naming, name: str) -> None:
     if dialect_of(connection) is POSTGRES:
         execute(connection, f"DROP FUNCTION IF EXISTS {_read_schema(connection, naming)}.{name}() CASCADE")
@@ -171,9 +190,10 @@ def drop_trigger(connection: Connection, naming: Naming, name: str) -> None:
 
 def drop_triggers(connection: Connection, naming: Naming, publication: str | None = None) -> int:
     """Drop the triggers of a publication, or of the whole outbox. Return their number."""
-    names = {name for name, _ in list_triggers(connection, naming, publication)}
-    for name in sorted(names):
-        drop_trigger(connection, naming, name)
+    with lock_on_mysql(connection) if dialect_of(connection) is MYSQL else nullcontext():
+        names = {name for name, _ in list_triggers(connection, naming, publication)}
+        for name in sorted(names):
+            drop_trigger(connection, naming, name)
     return len(names)
 
 

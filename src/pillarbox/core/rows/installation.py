@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import Final
 
 from sqlalchemy import Connection
@@ -21,7 +21,6 @@ from pillarbox.db.triggers import Trigger
 from pillarbox.errors import TriggersMissingError
 
 _ER_TABLEACCESS_DENIED: Final = 1142
-_ER_TRG_ALREADY_EXISTS: Final = 1359
 _ER_BINLOG_CREATE_ROUTINE_NEED_SUPER: Final = 1419
 _WITHOUT_TRIGGERS: Final = "If you cannot have triggers, pass triggers=False and check_every=SECONDS to publish()."
 
@@ -31,8 +30,7 @@ Begin = Callable[[], AbstractContextManager[Connection]]
 def install_triggers(builders: Sequence[Builder], begin: Begin | None = None) -> list[str]:
     """Make the triggers match the declarations, and request a check. Return a sentence for each publication.
 
-    Each trigger gets its own call of ``begin``, because locking several tables could deadlock with the application.
-    By default, the builders' connection is used, and is closed afterwards.
+    ``begin`` opens a transaction. By default, the builders' connection is used, and is closed afterwards.
     """
     try:
         return [_install(builder, begin or builder.database.begin) for builder in builders]
@@ -42,7 +40,19 @@ def install_triggers(builders: Sequence[Builder], begin: Begin | None = None) ->
 
 
 def _install(builder: Builder, begin: Begin) -> str:
-    """A migration may have stopped at an earlier state, so this skips missing tables and columns."""
+    with begin() as connection:
+        if dialect_of(connection) is MYSQL:  # Its lock belongs to a connection, and each trigger commits by itself.
+            with triggers.lock_on_mysql(connection):
+                return _update_triggers(builder, lambda: nullcontext(connection))
+
+    return _update_triggers(builder, begin)
+
+
+def _update_triggers(builder: Builder, begin: Begin) -> str:
+    """Give each trigger its own transaction, because locking several tables could deadlock with the application.
+
+    A migration may have stopped at an earlier state, so this skips missing tables and columns.
+    """
     naming = builder.database.naming
     with begin() as connection:
         if not has_table(connection, "pillarbox_marker", naming):
@@ -58,7 +68,7 @@ def _install(builder: Builder, begin: Begin) -> str:
             with begin() as connection:
                 _create(builder, connection, trigger, is_listed=trigger.name in existing)
 
-    for name in existing - {trigger.name for trigger in wanted}:
+    for name in sorted(existing - {trigger.name for trigger in wanted}):
         with begin() as connection:
             triggers.drop_trigger(connection, naming, name)
 
@@ -100,7 +110,7 @@ def _list_tables(missing: Sequence[Trigger]) -> str:
 
 
 def _create(builder: Builder, connection: Connection, trigger: Trigger, *, is_listed: bool) -> None:
-    """Create or replace a trigger. Other processes may be doing the same."""
+    """Create or replace a trigger. On PostgreSQL and SQLite, other processes may be doing the same."""
     dialect = dialect_of(connection)
     try:
         builder.tables(connection).request_check()  # The trigger runs as this user, so it must be able to do this.
@@ -112,11 +122,10 @@ def _create(builder: Builder, connection: Connection, trigger: Trigger, *, is_li
             execute(connection, statement)
     except DBAPIError as error:
         code = error.orig.args[0] if error.orig and dialect is MYSQL else None
-        if code != _ER_TRG_ALREADY_EXISTS:
-            raise TriggersMissingError(
-                f"The database refused a trigger on {trigger.column.table}: {error.orig}",
-                fix=f"{_advise(connection, code)} {_WITHOUT_TRIGGERS}",
-            ) from error
+        raise TriggersMissingError(
+            f"The database refused a trigger on {trigger.column.table}: {error.orig}",
+            fix=f"{_advise(connection, code)} {_WITHOUT_TRIGGERS}",
+        ) from error
 
 
 def _advise(connection: Connection, code: object) -> str:

@@ -9,16 +9,16 @@ from alembic.migration import MigrationContext
 from alembic.operations import Operations
 from sqlalchemy import MetaData, String, create_engine, text
 
-from pillarbox import PillarboxError, tables
+from pillarbox import Pillarbox, PillarboxError, tables
 from pillarbox.core.rows.installation import install_triggers, require_triggers
 from pillarbox.db.naming import PLAIN
-from pillarbox.db.triggers import drop_triggers, list_triggers
+from pillarbox.db.triggers import drop_triggers, list_triggers, lock_on_mysql
 from pillarbox.ops.doctor.report import Verdict
 from pillarbox.ops.doctor.runner import examine
 from pillarbox.support.config import Config
 from services.waiting import wait_until
 from tests.support.databases.migrations import on_databases
-from tests.support.outbox.catalog import Base, Catalog, create_builder
+from tests.support.outbox.catalog import Base, Catalog, Product, create_builder, to_event
 
 SERVERS = ("postgres", "mysql", "mysql57", "mariadb")
 
@@ -220,12 +220,44 @@ def test_a_missing_privilege_gets_its_remedy_and_the_doctor_finds_a_dropped_defi
 
 
 @pytest.mark.matrix("each_case_and_database")
-def test_several_processes_can_install_at_once(catalog: Catalog) -> None:
-    with catalog.engine.begin() as connection:
-        drop_triggers(connection, PLAIN)
-    with ThreadPoolExecutor(3) as pool:
-        list(pool.map(lambda _: catalog.box.install(), range(3)))
-    require_triggers(catalog.builder)
+def test_several_processes_can_install_replace_and_remove_triggers_at_once(catalog: Catalog) -> None:
+    def install(box: Pillarbox) -> None:
+        def in_own_transaction() -> None:
+            with catalog.engine.begin() as connection:
+                box.install_triggers(connection)
+
+        with ThreadPoolExecutor(3) as pool:
+            list(pool.map(lambda call: call(), [box.install, box.install, in_own_transaction]))
+        require_triggers(create_builder(box, catalog.engine))
+
+    without_triggers = Pillarbox(catalog.engine, broker="database")
+    without_triggers.publish(Product, to_event, triggers=False, check_every=60)
+    install(without_triggers)
+    with catalog.engine.connect() as connection:
+        assert not list_triggers(connection, PLAIN)
+
+    install(catalog.box)
+    catalog.execute("ALTER TABLE reviews RENAME TO old_reviews", "CREATE TABLE reviews (product_id INT PRIMARY KEY)")
+    install(catalog.box)
+
+
+@pytest.mark.matrix("each_case")
+@on_databases("mysql", "mariadb")
+@pytest.mark.parametrize(
+    "change",
+    [lambda catalog, connection: catalog.box.install_triggers(connection), lambda _, each: drop_triggers(each, PLAIN)],
+    ids=["install", "remove"],
+)
+def test_triggers_do_not_change_while_another_process_changes_them(catalog: Catalog, change: Callable) -> None:
+    with catalog.engine.connect() as first, catalog.engine.connect() as second:
+        second.exec_driver_sql("SET lock_wait_timeout = 1")
+        with lock_on_mysql(first), pytest.raises(PillarboxError, match="PB-009"):
+            change(catalog, second)
+        require_triggers(catalog.builder)
+
+        change(catalog, second)
+        second.commit()
+        change(catalog, first)
 
 
 @on_databases("sqlite", "postgres")
