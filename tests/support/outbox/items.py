@@ -27,8 +27,8 @@ class Item(Base):
     stock: Mapped[int]
 
 
-def create_to_event(deletion=("public_id",), key=lambda item: item.public_id) -> Callable:
-    """`deletion` has the columns of the deletion event, and `key` returns the ordering key.
+def create_to_event(deletion=("public_id",), key=lambda item: item.public_id, aggregate=lambda _: None) -> Callable:
+    """`deletion` has the columns of the deletion event. `key` returns the ordering key, and `aggregate` the aggregate.
 
     An item with a negative stock is hidden from the copy.
     """
@@ -36,7 +36,8 @@ def create_to_event(deletion=("public_id",), key=lambda item: item.public_id) ->
     def to_event(item: Item, deleted: bool) -> Event:
         deleted = deleted or item.stock < 0
         payload = {name: getattr(item, name) for name in (deletion if deleted else ("public_id", "stock"))}
-        return Event(payload, type="item.deleted" if deleted else "item.changed", key=key(item))
+        kind = "item.deleted" if deleted else "item.changed"
+        return Event(payload, type=kind, key=key(item), aggregate=aggregate(item) if deleted else None)
 
     return to_event
 
@@ -65,9 +66,9 @@ class Items:
         Item.__table__.create(engine, checkfirst=True)
         self.declare(**options)
 
-    def declare(self, **options: Any) -> None:
+    def declare(self, to_event: Callable | None = None, **options: Any) -> None:
         box = Pillarbox(self.engine, broker="database", routes=catalog.ROUTES)
-        box.publish(Item, create_to_event(**options))
+        box.publish(Item, to_event or create_to_event(**options))
         box.install()
         self.builder = catalog.create_builder(box, self.engine)
 

@@ -1,7 +1,7 @@
 """Build the events of some rows, compare them with ``pillarbox_ledger``, and add those that differ.
 
 A copy may know a row by a public ID instead of its primary key. The ledger then stores the row's deletion event, which
-stands for that ID, and three rules keep the copy exact:
+stands for that ID, and four rules keep the copy exact:
 
 1. If a row gets another ID, its stored deletion is published before its new event.
 2. If another row has the ID of a published deletion, that row is published again. This includes the deletion that
@@ -9,12 +9,15 @@ stands for that ID, and three rules keep the copy exact:
    Deleting a hidden row repeats that event, unless another row has taken the ID.
 3. An ID must not pass between rows that have their default ordering keys, because their events could arrive in any
    order. To notice this, a *tombstone* in the ledger stands for each such deletion until its event is pruned.
+4. Rule 2 finds that row by the deletion's *subject*, which is its aggregate or ordering key, or else by an equal event.
+   So rows may share a subject only if their deletions have the primary key, or nothing but the ID.
 """
 
 from __future__ import annotations
 
 import base64
 import json
+from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import groupby
@@ -78,11 +81,20 @@ class Ledger:
 
     def compare(self, keys: Sequence[Any], *, forced: Collection[Any] = (), is_live: bool = False) -> Differences:
         """Read these rows, and build their events. The rows in ``forced`` count as changed."""
-        differences = Differences()
         if not keys:
-            return differences
+            return Differences()
 
         entries = self._tables.read_entries([str(key) for key in keys])
+        differences = self._find_differences(keys, entries, forced, is_live=is_live)
+        self._refuse_shared_subjects(differences, entries)
+        self._drop_outdated_deletions(differences, entries)
+        self._refuse_unordered_ids(differences, entries)
+        return differences
+
+    def _find_differences(
+        self, keys: Sequence[Any], entries: dict[str, Entry], forced: Collection[Any] = (), *, is_live: bool = False
+    ) -> Differences:
+        differences = Differences()
         unchanged = {}
         with self._publication.load(self._tables.connection, keys) as rows:
             with_deletion = bool(rows) and not self._needs_only_key(keys[0])
@@ -115,8 +127,6 @@ class Ledger:
                 if later_type in {get_event_type(each.event).name for each in own_events}:
                     differences.changes[change.key] = change
 
-        self._drop_outdated_deletions(differences, entries)
-        self._refuse_unordered_ids(differences, entries)
         return differences
 
     def apply(self, differences: Differences) -> None:
@@ -156,9 +166,7 @@ class Ledger:
         if old.digest == new.digest or old.deletion_digest[_HALF:] == new.deletion_digest[_HALF:]:
             return False
 
-        other_key = ("2" if key.endswith("1") else "1").zfill(32)  # This is a small integer, a text and a UUID.
-        with self._publication.replacing_key(row, other_key):
-            other, other_digest = self._encode_deletion(other_key, self._describe(other_key, row, deleted=True))
+        other, other_digest = self._encode_with_other_key(key, row)
         if other_digest[_HALF:] == new.deletion_digest[_HALF:]:
             return True
 
@@ -169,10 +177,54 @@ class Ledger:
             )
         return False
 
+    def _encode_with_other_key(self, key: str, row: Any) -> tuple[str, str]:
+        """Return what `_encode_deletion` would return if the row had another primary key."""
+        other_key = ("2" if key.endswith("1") else "1").zfill(32)  # This is a small integer, a text and a UUID.
+        with self._publication.replacing_key(row, other_key):
+            return self._encode_deletion(other_key, self._describe(other_key, row, deleted=True))
+
+    def _refuse_shared_subjects(self, differences: Differences, entries: dict[str, Entry]) -> None:
+        """Fail each row that gets a deletion with several values and no primary key, if another row has its subject."""
+        public_ids = _list_public_ids(differences)
+        takers = {
+            key: public_id[:_HALF]
+            for key, public_id in public_ids.items()
+            if key not in entries or entries[key].deletion_digest != public_id
+            if not self._has_default_key(change := differences.changes[key]) and _has_several_values(change.entry)
+        }
+
+        def find_sharing(others: dict[str, str]) -> list[str]:
+            counts = Counter(public_id[:_HALF] for public_id in set((others | public_ids).values()))
+            return [key for key, subject in takers.items() if counts[subject] > 1]
+
+        holders = self._tables.find_two_holders_of_each(list(set(takers.values())))
+        if self._have_primary_keys(find_sharing(holders)):
+            return
+
+        # The ledger may be outdated, so read those rows.
+        keys = [self._publication.parse_key(key) for key in holders.keys() - public_ids.keys()]
+        refused = set(find_sharing(_list_public_ids(self._find_differences(keys, {})) if keys else {}))
+        differences.deletions = [each for each in differences.deletions if each.key not in refused]
+        for key in refused:
+            del differences.changes[key]
+            differences.failures[key] = UnpublishableWriteError(
+                "Another row has its aggregate or ordering key, and any value of its deletion may be the copy's key.",
+                fix="If copies use the primary key, add it to the deletion event. Otherwise give that event their key"
+                " as Event(aggregate=(type, ID)), or no other value. Then run resync, and resync --all.",
+            )
+
+    def _have_primary_keys(self, keys: list[str]) -> bool:
+        """Return True if these rows' deletions have their primary keys. That depends on the code, so one row tells."""
+        for key in keys:
+            with self._publication.load(self._tables.connection, [self._publication.parse_key(key)]) as rows:
+                for row in rows.values():
+                    _, own = self._encode_deletion(key, self._describe(key, row, deleted=True))
+                    return self._encode_with_other_key(key, row)[1][_HALF:] != own[_HALF:]
+        return True
+
     def _drop_outdated_deletions(self, differences: Differences, entries: dict[str, Entry]) -> None:
         """Do not repeat the deletion of a hidden row whose ID another row has taken."""
-        visible = (change.entry.deletion_digest for change in differences.changes.values() if not change.is_hidden)
-        taken = {public_id[:_HALF] for public_id in visible if public_id}
+        taken = {public_id[:_HALF] for public_id in _list_public_ids(differences).values()}
         for deletion in differences.deletions:
             subject = (deletion.entry.deletion_digest or "")[:_HALF]
             was_hidden = subject and not entries[deletion.key].deletion_digest
@@ -292,3 +344,22 @@ class Ledger:
 
         headers = event.headers and sorted(event.headers.items())
         return digest((*get_event_type(event), event.aggregate, event.key, headers, payload))
+
+
+def _list_public_ids(differences: Differences) -> dict[str, str]:
+    """Return the ``deletion_digest`` of each changed row that has one, and is not hidden."""
+    changes = (change for change in differences.changes.values() if not change.is_hidden)
+    return {change.key: change.entry.deletion_digest for change in changes if change.entry.deletion_digest}
+
+
+def _has_several_values(entry: Entry) -> bool:
+    """Return True unless the deletion's payload is JSON with at most one plain value besides its subject."""
+    stored = json.loads(entry.deletion or "")
+    try:
+        payload = json.loads(base64.b64decode(stored["payload"]) or b"null")
+    except ValueError:  # Such as a Protobuf message.
+        return True
+
+    subject = stored["aggregate"][1] if stored["aggregate"] else stored["key"]
+    values = [each for each in (payload.values() if isinstance(payload, dict) else [payload]) if str(each) != subject]
+    return len(values) > 1 or any(isinstance(value, (dict, list)) for value in values)

@@ -5,6 +5,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from pillarbox import Event
+from pillarbox.core.rows import builder
 from pillarbox.db.markers import Priority
 from pillarbox.ops.sql.publications import read_publications
 from tests.support.databases.migrations import on_databases
@@ -13,10 +15,12 @@ from tests.support.outbox.shop import open_engine
 
 SWAP = "UPDATE items SET public_id = CASE id WHEN 1 THEN 'B' ELSE 'A' END"
 UNSEEN_DELETION = ("DELETE FROM items", "DELETE FROM pillarbox_marker")
+AMBIGUOUS = {"deletion": ("public_id", "stock"), "key": lambda _: "tenant"}
 STYLES = {
     "own key": {},
     "own key and more columns": {"deletion": ("public_id", "stock")},
     "shared key": {"key": lambda _: "tenant"},
+    "shared key and own aggregate": AMBIGUOUS | {"aggregate": lambda item: ("item", item.public_id)},
 }
 each_style = pytest.mark.parametrize("style", STYLES.values(), ids=STYLES)
 
@@ -145,6 +149,85 @@ def test_a_new_ordering_key_is_refused_if_the_deletion_has_both_keys(create_item
     assert not read_failures(items)
     if not remedy:
         items.assert_exact()
+
+
+@pytest.mark.matrix("each_case_and_database")
+@pytest.mark.parametrize(
+    "remedy",
+    [{"aggregate": lambda item: ("item", item.public_id)}, {"deletion": ("public_id",)}],
+    ids=["aggregate", "no other value"],
+)
+def test_several_values_in_a_deletion_are_refused_if_rows_share_their_key(
+    create_items: Callable, remedy: dict, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    items = create_items(key=lambda _: "tenant")
+    items.execute("INSERT INTO items VALUES (3, 'C', 3), (4, 'D', 4)")
+    items.assert_exact()
+    items.declare(**AMBIGUOUS)
+    items.check()
+
+    monkeypatch.setattr(builder, "_BACKGROUND_BATCH_SIZE", 1)
+    items.execute(f"{SWAP} WHERE id < 3", "INSERT INTO items VALUES (5, 'E', 5)")
+    items.builder.build_all()
+    assert read_failures(items).keys() == {"1", "2", "5"}
+    assert "Event(aggregate=(type, ID))" in read_failures(items)["5"]
+    assert len(items.events()) == 4
+
+    items.declare(**AMBIGUOUS | remedy)
+    items.check()
+    list(items.builder.check(force=True))
+    items.assert_exact()
+    assert not read_failures(items)
+
+
+@on_databases("sqlite")
+@pytest.mark.parametrize(
+    ("options", "refused"),
+    [
+        (AMBIGUOUS, {"1", "2"}),
+        ({"deletion": ("public_id", "stock"), "aggregate": lambda _: ("order", "x")}, {"1", "2"}),
+        (AMBIGUOUS | {"deletion": ("id", "public_id", "stock")}, set()),
+        (AMBIGUOUS | {"key": lambda item: item.public_id + "!"}, set()),
+    ],
+    ids=["ordering key", "aggregate", "primary key", "own key"],
+)
+def test_only_an_ambiguous_deletion_is_refused_in_the_first_batch(
+    create_items: Callable, options: dict, refused: set
+) -> None:
+    items = create_items(**options)
+    assert read_failures(items).keys() == refused
+    assert len(items.events()) == 2 - len(refused)
+
+
+@on_databases("sqlite")
+@pytest.mark.parametrize(
+    ("payload", "is_refused"),
+    [
+        (lambda item: {"tenant": "t", "id": item.public_id}, False),
+        (lambda item: {"item": {"id": item.public_id, "stock": item.stock}}, True),
+        (lambda item: [item.public_id, item.stock], True),
+        (lambda item: f"{item.public_id} {item.stock}".encode(), True),
+    ],
+    ids=["the shared key and the ID", "nested", "list", "not JSON"],
+)
+def test_the_values_of_a_deletion_are_counted_in_any_payload(
+    create_items: Callable, payload: Callable, is_refused: bool
+) -> None:
+    items = create_items(
+        to_event=lambda item, deleted: Event(payload(item), type=f"item.{'deleted' if deleted else 'changed'}", key="t")
+    )
+    assert bool(read_failures(items)) == is_refused
+
+
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+def test_a_row_that_has_gone_unnoticed_does_not_count_as_sharing_its_key(create_items: Callable) -> None:
+    items = create_items(deletion=("public_id", "stock"), key=lambda item: f"item:{item.public_id}")
+    rows = ", ".join(f"({key}, 'X{key}', 1)" for key in range(4, 300))
+    items.execute(*UNSEEN_DELETION, f"INSERT INTO items VALUES (3, 'A', 3), {rows}")
+    items.builder.build_all()
+    assert not items.builder.counts["failed"]
+    items.check()
+    items.assert_exact()
 
 
 @on_databases("sqlite")

@@ -47,6 +47,12 @@ _SELECT_LATER_EVENTS: Final = """
     JOIN pillarbox_event own ON own.event_key = newest.event_key AND own.id < newest.id
     WHERE own.event_id IN ({0})
 """
+_SELECT_TWO_HOLDERS: Final = """
+    SELECT * FROM (
+        SELECT row_key, deletion_digest FROM pillarbox_ledger WHERE deletion_digest BETWEEN ? AND ? AND digest <> ''
+        ORDER BY deletion_digest LIMIT 2
+    ) holders
+"""
 
 
 class Entry(NamedTuple):
@@ -193,8 +199,15 @@ class Tables:
 
     def find_holders(self, prefix: str) -> list[str]:
         """Return the keys of up to two entries whose ``deletion_digest`` begins like this."""
-        sql = "SELECT row_key FROM pillarbox_ledger WHERE deletion_digest BETWEEN ? AND ? AND digest <> ''"
-        return list(self.execute(f"{sql} ORDER BY deletion_digest LIMIT 2", prefix, prefix + "z").scalars())
+        return list(self.find_two_holders_of_each([prefix]))
+
+    def find_two_holders_of_each(self, prefixes: Sequence[str]) -> dict[str, str]:
+        """Like `find_holders` for each prefix, but map each key to its ``deletion_digest``."""
+        holders = {}
+        for batch in chunked(prefixes, _MAX_UNION_LENGTH):
+            bounds = [bound for prefix in batch for bound in (prefix, prefix + "z")]
+            holders.update(self.execute(" UNION ALL ".join([_SELECT_TWO_HOLDERS] * len(batch)), *bounds).all())
+        return holders
 
     def find_all_holders(self, digests: Collection[str]) -> Any:
         """Return pairs of a ``deletion_digest`` and the key of a row that has it, or whose tombstone has it."""
