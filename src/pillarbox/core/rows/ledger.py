@@ -1,4 +1,4 @@
-"""Build the events of some rows, compare them with ``pillarbox_ledger``, and add those that differ.
+"""Compare the events of some rows with ``pillarbox_ledger``, and add those that differ.
 
 A copy may know a row by a public ID instead of its primary key. The ledger then stores the row's deletion event, which
 stands for that ID, and four rules keep the copy exact:
@@ -15,46 +15,18 @@ stands for that ID, and four rules keep the copy exact:
 
 from __future__ import annotations
 
-import base64
-import json
 from collections import Counter
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from itertools import groupby
-from typing import Any, Final, NamedTuple
+from typing import Any
 
-import msgspec
-
-from pillarbox.core.outbox.drafts import MAX_TRANSACTION_BYTES, SizeLimits
+from pillarbox.core.rows.changes import HALF, Change, RowEvents, has_several_values
 from pillarbox.core.rows.publication import Publication, RowDatabase
 from pillarbox.core.rows.sql.tables import Entry, Tables
 from pillarbox.db.markers import FORCED_ROW, Priority
-from pillarbox.db.triggers import digest
 from pillarbox.errors import UnpublishableWriteError
-from pillarbox.events.destination import Destination
-from pillarbox.events.event import Event, as_event, get_event_type
-from pillarbox.events.types import find_aggregate
-from pillarbox.support.text.logs import get_logger
-
-log = get_logger("pillarbox.rows")
-
-_NO_LIMITS: Final = SizeLimits(MAX_TRANSACTION_BYTES, None, MAX_TRANSACTION_BYTES)
-_EMPTY_PAYLOADS: Final = (b"", b"{}", b"null")  # With these, only the ordering key can name the row.
-_HALF: Final = 16  # A `deletion_digest` hashes what the event is about, and then all that it says.
-
-
-class Change(NamedTuple):
-    """An event to add, and the row's new entry. A deletion has the old one. ``to`` defaults to the type's route."""
-
-    key: str
-    event: Event[Any]
-    entry: Entry
-    to: tuple[Destination, ...] | None = None
-    is_hidden: bool = False
-
-    def to_entry(self, event_id: str) -> Entry:
-        public_id = None if self.is_hidden else self.entry.deletion_digest
-        return Entry(self.entry.digest, event_id, self.entry.deletion, public_id)
+from pillarbox.events.event import get_event_type
 
 
 @dataclass(slots=True)
@@ -78,6 +50,7 @@ class Ledger:
         self._database = database
         self._publication = publication
         self._tables = tables
+        self._events = RowEvents(database, publication)
 
     def compare(self, keys: Sequence[Any], *, forced: Collection[Any] = (), is_live: bool = False) -> Differences:
         """Read these rows, and build their events. The rows in ``forced`` count as changed."""
@@ -97,14 +70,14 @@ class Ledger:
         differences = Differences()
         unchanged = {}
         with self._publication.load(self._tables.connection, keys) as rows:
-            with_deletion = bool(rows) and not self._needs_only_key(keys[0])
+            with_deletion = bool(rows) and not self._events.needs_only_key(keys[0])
             for key in keys:
                 text = str(key)
                 old = entries.get(text)
                 try:
-                    change = self._build(text, rows[key], with_deletion=with_deletion) if key in rows else None
-                    if change is None or (old and self._has_other_id(text, rows[key], old, change.entry)):
-                        differences.deletions += self._build_deletion(key, old)
+                    change = self._events.build(text, rows[key], with_deletion=with_deletion) if key in rows else None
+                    if change is None or (old and self._events.has_other_id(text, rows[key], old, change.entry)):
+                        differences.deletions += self._events.build_deletion(key, old)
                 except self._publication.DATABASE_ERRORS:  # The transaction may be unusable.
                     raise
                 except Exception as error:  # noqa: BLE001 - `to_event` can raise anything, and the caller records it.
@@ -123,7 +96,7 @@ class Ledger:
             # Other code, or an earlier release, may have published a state that a row had only between two builds.
             for event_id, later_type in self._tables.find_later_events(unchanged):
                 key, change = unchanged[event_id]
-                own_events = (change, *self._build_deletion(key, change.entry))
+                own_events = (change, *self._events.build_deletion(key, change.entry))
                 if later_type in {get_event_type(each.event).name for each in own_events}:
                     differences.changes[change.key] = change
 
@@ -142,9 +115,9 @@ class Ledger:
         for deletion in (*differences.deletions, *hidden):
             if public_id := deletion.entry.deletion_digest:
                 # Several rows can be about one thing, such as an order. Then only an equal deletion has the same ID.
-                found = self._tables.find_holders(public_id[:_HALF])
+                found = self._tables.find_holders(public_id[:HALF])
                 holders.update(found if len(found) < 2 else self._tables.find_holders(public_id))
-                if self._has_default_key(deletion):
+                if self._events.has_default_key(deletion):
                     event_id = (entries if deletion.is_hidden else deleted)[deletion.key].event_id
                     tombstones[event_id] = Entry("", event_id, deletion.key, public_id)
 
@@ -159,42 +132,18 @@ class Ledger:
         pairs = zip(changes, event_ids, strict=True)
         return {change.key: change.to_entry(event_id) for change, event_id in pairs}
 
-    def _has_other_id(self, key: str, row: Any, old: Entry, new: Entry) -> bool:
-        """Return True if the row's deletion event has changed, unless that event names the row by its primary key."""
-        if not (old.deletion and old.deletion_digest and new.deletion and new.deletion_digest):
-            return False
-        if old.digest == new.digest or old.deletion_digest[_HALF:] == new.deletion_digest[_HALF:]:
-            return False
-
-        other, other_digest = self._encode_with_other_key(key, row)
-        if other_digest[_HALF:] == new.deletion_digest[_HALF:]:
-            return True
-
-        if json.loads(old.deletion)["key"] != json.loads(new.deletion)["key"] == json.loads(other)["key"]:
-            raise UnpublishableWriteError(
-                "Its ordering key has changed, and its deletion event has the primary key. A copy may use either.",
-                fix="If copies use the primary key, order by it. Otherwise leave it out of the deletion event.",
-            )
-        return False
-
-    def _encode_with_other_key(self, key: str, row: Any) -> tuple[str, str]:
-        """Return what `_encode_deletion` would return if the row had another primary key."""
-        other_key = ("2" if key.endswith("1") else "1").zfill(32)  # This is a small integer, a text and a UUID.
-        with self._publication.replacing_key(row, other_key):
-            return self._encode_deletion(other_key, self._describe(other_key, row, deleted=True))
-
     def _refuse_shared_subjects(self, differences: Differences, entries: dict[str, Entry]) -> None:
         """Fail each row that gets a deletion with several values and no primary key, if another row has its subject."""
         public_ids = _list_public_ids(differences)
         takers = {
-            key: public_id[:_HALF]
+            key: public_id[:HALF]
             for key, public_id in public_ids.items()
             if key not in entries or entries[key].deletion_digest != public_id
-            if not self._has_default_key(change := differences.changes[key]) and _has_several_values(change.entry)
+            if not self._events.has_default_key(change := differences.changes[key]) and has_several_values(change.entry)
         }
 
         def find_sharing(others: dict[str, str]) -> list[str]:
-            counts = Counter(public_id[:_HALF] for public_id in set((others | public_ids).values()))
+            counts = Counter(public_id[:HALF] for public_id in set((others | public_ids).values()))
             return [key for key, subject in takers.items() if counts[subject] > 1]
 
         holders = self._tables.find_two_holders_of_each(list(set(takers.values())))
@@ -218,15 +167,14 @@ class Ledger:
         for key in keys:
             with self._publication.load(self._tables.connection, [self._publication.parse_key(key)]) as rows:
                 for row in rows.values():
-                    _, own = self._encode_deletion(key, self._describe(key, row, deleted=True))
-                    return self._encode_with_other_key(key, row)[1][_HALF:] != own[_HALF:]
+                    return self._events.has_primary_key(key, row)
         return True
 
     def _drop_outdated_deletions(self, differences: Differences, entries: dict[str, Entry]) -> None:
         """Do not repeat the deletion of a hidden row whose ID another row has taken."""
-        taken = {public_id[:_HALF] for public_id in _list_public_ids(differences).values()}
+        taken = {public_id[:HALF] for public_id in _list_public_ids(differences).values()}
         for deletion in differences.deletions:
-            subject = (deletion.entry.deletion_digest or "")[:_HALF]
+            subject = (deletion.entry.deletion_digest or "")[:HALF]
             was_hidden = subject and not entries[deletion.key].deletion_digest
             if was_hidden and (subject in taken or self._tables.find_holders(subject)):
                 differences.purged.add(deletion.key)
@@ -238,7 +186,7 @@ class Ledger:
         takers = {
             public_id: key
             for key, change in differences.changes.items()
-            if (public_id := change.entry.deletion_digest) and self._has_default_key(change)
+            if (public_id := change.entry.deletion_digest) and self._events.has_default_key(change)
             if key not in entries or entries[key].deletion_digest != public_id
         }
         for public_id, holder in self._tables.find_all_holders(takers):
@@ -249,117 +197,8 @@ class Ledger:
                     " Event(key=...). Otherwise add the primary key to the deletion event.",
                 )
 
-    def _has_default_key(self, change: Change) -> bool:
-        return change.event.key == f"{self._publication.name}:{change.key}"
-
-    def _needs_only_key(self, key: Any) -> bool:
-        """Return True if a deletion's event can be built without the row. That depends only on the code."""
-        try:
-            self._publication.describe_deleted(key)
-        except Exception as error:  # noqa: BLE001 - If the cause is another one, the call with the whole row fails too.
-            log.debug("the deletions of %s are built in advance: %r", self._publication.name, error)
-            return False
-        return True
-
-    def _build(self, key: str, row: Any, *, with_deletion: bool) -> Change:
-        event = self._describe(key, row, deleted=False)
-        if not with_deletion:
-            return Change(key, event, Entry(self._hash_contents(event), ""))
-
-        deletion = self._describe(key, row, deleted=True)
-        entry = Entry(self._hash_contents(event), "", *self._encode_deletion(key, deletion))
-        return Change(key, event, entry, is_hidden=self._hash_contents(deletion) == entry.digest)
-
-    def _describe(self, key: str, row: Any, *, deleted: bool) -> Event[Any]:
-        return self._to_event(key, self._publication.describe(row, deleted=deleted))
-
-    def _build_deletion(self, key: Any, entry: Entry | None) -> list[Change]:
-        """Return the deletion, or nothing if it needs the row and the row has had no event."""
-        if entry is not None and entry.deletion is not None:
-            stored = json.loads(entry.deletion)
-            payload = base64.b64decode(stored.pop("payload"))
-            to = tuple(Destination(*destination) for destination in stored.pop("to"))
-            aggregate = stored.pop("aggregate")
-            event = Event(payload, aggregate=aggregate and tuple(aggregate), **stored)
-            public_id = self._hash_id(str(key), aggregate and aggregate[1], event.key, payload)
-            return [Change(str(key), event, entry._replace(deletion_digest=public_id), to)]
-
-        try:
-            returned = self._publication.describe_deleted(key)
-        except Exception as error:
-            if entry is not None:
-                raise
-            log.debug("%s %s was deleted before its first event, and has none: %r", self._publication.name, key, error)
-            return []
-
-        return [Change(str(key), self._to_event(key, returned), Entry("", ""))]
-
-    def _to_event(self, key: Any, returned: object) -> Event[Any]:
-        if returned is None:
-            raise UnpublishableWriteError(
-                "to_event returned None.",
-                fix="Return an event for every row. For a row that others must not have, return its deletion event.",
-            )
-
-        ordering_key = f"{self._publication.name}:{key}"
-        if not isinstance(returned, Event) and not self._publication.ORDERS_BY_AGGREGATE:
-            return Event(returned, key=ordering_key)
-
-        event = as_event(returned)
-        has_aggregate = event.aggregate or find_aggregate(type(event.payload))
-        if event.key is not None or (has_aggregate and self._publication.ORDERS_BY_AGGREGATE):
-            return event
-        return replace(event, key=ordering_key)
-
-    def _encode_deletion(self, key: str, event: Event[Any]) -> tuple[str, str]:
-        """Return the ``deletion`` and the ``deletion_digest`` of a row's entry."""
-        (draft,) = self._database.drafter.drafts([event], None, _NO_LIMITS)
-        message = draft.message
-        stored = {
-            "payload": base64.b64encode(message.payload).decode(),
-            "to": [(message.destination, message.routing_key), *draft.other_destinations],
-            "aggregate": message.aggregate_type and (message.aggregate_type, message.aggregate_id),
-            "type": message.event_type,
-            "version": message.schema_version,
-            "content_type": message.content_type,
-            "key": message.key,
-            "headers": dict(event.headers or {}),
-            "ordered": event.ordered,
-        }
-        return json.dumps(stored), self._hash_id(key, message.aggregate_id, message.key, message.payload)
-
-    def _hash_id(self, key: str, aggregate_id: str | None, ordering_key: str | None, payload: bytes) -> str:
-        """Return the ``deletion_digest`` of a row's deletion event."""
-        name = self._publication.name
-        contents = (aggregate_id, ordering_key if payload in _EMPTY_PAYLOADS else payload)
-        subject = aggregate_id or (contents if ordering_key == f"{name}:{key}" else ordering_key)
-        return digest((name, subject))[:_HALF] + digest(contents)[:_HALF]
-
-    def _hash_contents(self, event: Event[Any]) -> str:
-        """Hash everything that a consumer gets, except the event's ID and time."""
-        try:  # This takes a tenth of the time of a draft, which `add` creates anyway.
-            payload = msgspec.json.encode(event.payload, order="deterministic")
-        except TypeError:  # Such as a Pydantic model or a Protobuf message.
-            payload = self._database.drafter.drafts([event], None, _NO_LIMITS)[0].message.payload
-
-        headers = event.headers and sorted(event.headers.items())
-        return digest((*get_event_type(event), event.aggregate, event.key, headers, payload))
-
 
 def _list_public_ids(differences: Differences) -> dict[str, str]:
     """Return the ``deletion_digest`` of each changed row that has one, and is not hidden."""
     changes = (change for change in differences.changes.values() if not change.is_hidden)
     return {change.key: change.entry.deletion_digest for change in changes if change.entry.deletion_digest}
-
-
-def _has_several_values(entry: Entry) -> bool:
-    """Return True unless the deletion's payload is JSON with at most one plain value besides its subject."""
-    stored = json.loads(entry.deletion or "")
-    try:
-        payload = json.loads(base64.b64decode(stored["payload"]) or b"null")
-    except ValueError:  # Such as a Protobuf message.
-        return True
-
-    subject = stored["aggregate"][1] if stored["aggregate"] else stored["key"]
-    values = [each for each in (payload.values() if isinstance(payload, dict) else [payload]) if str(each) != subject]
-    return len(values) > 1 or any(isinstance(value, (dict, list)) for value in values)
