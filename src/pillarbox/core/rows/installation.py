@@ -41,11 +41,22 @@ def install_triggers(builders: Sequence[Builder], begin: Begin | None = None) ->
 
 def _install(builder: Builder, begin: Begin) -> str:
     with begin() as connection:
-        if dialect_of(connection) is MYSQL:  # Its lock belongs to a connection, and each trigger commits by itself.
-            with triggers.lock_on_mysql(connection):
-                return _update_triggers(builder, lambda: nullcontext(connection))
+        if not has_table(connection, "pillarbox_marker", builder.database.naming):
+            return f"{builder.name} has no triggers yet, because Pillarbox's tables are missing or outdated."
+        is_mysql = dialect_of(connection) is MYSQL
 
-    return _update_triggers(builder, begin)
+    if is_mysql:  # Its lock belongs to a connection, and each trigger commits by itself.
+        with begin() as connection, triggers.lock_on_mysql(connection):
+            result = _update_triggers(builder, lambda: nullcontext(connection))
+    else:
+        result = _update_triggers(builder, begin)
+
+    with begin() as connection:  # This may wait for another installer's commit, so it must not hold MySQL's lock.
+        tables = builder.tables(connection)
+        tables.request_check()
+        if not tables.is_registered():  # A builder may hold that lock, and wait for a table that the migration locks.
+            tables.register()
+    return result
 
 
 def _update_triggers(builder: Builder, begin: Begin) -> str:
@@ -55,9 +66,6 @@ def _update_triggers(builder: Builder, begin: Begin) -> str:
     """
     naming = builder.database.naming
     with begin() as connection:
-        if not has_table(connection, "pillarbox_marker", naming):
-            return f"{builder.name} has no triggers yet, because Pillarbox's tables are missing or outdated."
-
         wanted = _define(builder, connection)
         missing = triggers.find_missing(connection, naming, wanted)
         skipped = [trigger for trigger in missing if not triggers.has_column(connection, trigger.column)]
@@ -71,12 +79,6 @@ def _update_triggers(builder: Builder, begin: Begin) -> str:
     for name in sorted(existing - {trigger.name for trigger in wanted}):
         with begin() as connection:
             triggers.drop_trigger(connection, naming, name)
-
-    with begin() as connection:
-        tables = builder.tables(connection)
-        tables.request_check()
-        if not tables.is_registered():  # A builder may hold that lock, and wait for a table that the migration locks.
-            tables.register()
 
     if skipped:
         return (

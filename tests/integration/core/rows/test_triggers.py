@@ -260,6 +260,23 @@ def test_triggers_do_not_change_while_another_process_changes_them(catalog: Cata
         change(catalog, first)
 
 
+@on_databases("mysql")
+def test_an_installer_that_waits_for_anothers_commit_does_not_block_its_next_call(catalog: Catalog) -> None:
+    catalog.execute("DELETE FROM pillarbox_publication")
+    waiting = (
+        "SELECT 1 FROM information_schema.processlist WHERE db = DATABASE() AND info LIKE 'INSERT INTO pillarbox_p%'"
+    )
+    with ThreadPoolExecutor(1) as pool:
+        with catalog.engine.begin() as connection:
+            connection.exec_driver_sql("SET lock_wait_timeout = 5")
+            catalog.box.install_triggers(connection)
+            other = pool.submit(catalog.box.install)
+            wait_until(lambda: catalog.execute(waiting), 30, "the other installer")
+            catalog.box.install_triggers(connection)
+
+        assert "are up to date" in other.result(30)[-1]
+
+
 @on_databases("sqlite", "postgres")
 def test_alembics_two_lines_repair_the_triggers_of_a_rebuilt_table(catalog: Catalog) -> None:
     with catalog.engine.connect() as connection:
