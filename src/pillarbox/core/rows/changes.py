@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
@@ -22,10 +23,13 @@ from pillarbox.support.text.logs import get_logger
 log = get_logger("pillarbox.rows")
 
 _NO_LIMITS: Final = SizeLimits(MAX_TRANSACTION_BYTES, None, MAX_TRANSACTION_BYTES)
+_WORD: Final = re.compile(r"[^\W_]+")
 _EMPTY_PAYLOADS: Final = (b"", b"{}", b"null")  # With these, only the ordering key can name the row.
 
-HALF: Final = 16
-"""A ``deletion_digest`` hashes what the event is about, and then all that it says. Each hash has this many digits."""
+# A `deletion_digest` has 32 digits. It hashes the publication's name, the event's subject, and then its contents.
+NAME: Final = slice(0, 6)
+SUBJECT: Final = slice(0, 22)  # A subject includes the name.
+_CONTENTS: Final = slice(22, 32)
 
 
 class Change(NamedTuple):
@@ -95,14 +99,14 @@ class RowEvents:
         """Return True if the row's deletion event has changed, unless that event names the row by its primary key."""
         if not (old.deletion and old.deletion_digest and new.deletion and new.deletion_digest):
             return False
-        if old.digest == new.digest or old.deletion_digest[HALF:] == new.deletion_digest[HALF:]:
+        if old.digest == new.digest or old.deletion_digest[_CONTENTS] == new.deletion_digest[_CONTENTS]:
             return False
 
         other, other_digest = self._encode_with_other_key(key, row)
-        if other_digest[HALF:] == new.deletion_digest[HALF:]:
+        if other_digest[_CONTENTS] == new.deletion_digest[_CONTENTS]:
             return True
 
-        if json.loads(old.deletion)["key"] != json.loads(new.deletion)["key"] == json.loads(other)["key"]:
+        if other and json.loads(old.deletion)["key"] != json.loads(new.deletion)["key"] == json.loads(other)["key"]:
             raise UnpublishableWriteError(
                 "Its ordering key has changed, and its deletion event has the primary key. A copy may use either.",
                 fix="If copies use the primary key, order by it. Otherwise leave it out of the deletion event.",
@@ -112,16 +116,22 @@ class RowEvents:
     def has_primary_key(self, key: str, row: Any) -> bool:
         """Return True if the row's deletion event would change with its primary key."""
         _, own = self._encode_deletion(key, self._describe(key, row, deleted=True))
-        return self._encode_with_other_key(key, row)[1][HALF:] != own[HALF:]
+        return self._encode_with_other_key(key, row)[1][_CONTENTS] != own[_CONTENTS]
 
     def _describe(self, key: str, row: Any, *, deleted: bool) -> Event[Any]:
         return self._to_event(key, self._publication.describe(row, deleted=deleted))
 
     def _encode_with_other_key(self, key: str, row: Any) -> tuple[str, str]:
-        """Return what `_encode_deletion` would return if the row had another primary key."""
+        """Return what `_encode_deletion` would return if the row had another primary key, or empty strings."""
         other_key = ("2" if key.endswith("1") else "1").zfill(32)  # This is a small integer, a text and a UUID.
-        with self._publication.replacing_key(row, other_key):
-            return self._encode_deletion(other_key, self._describe(other_key, row, deleted=True))
+        try:
+            with self._publication.replacing_key(row, other_key):
+                return self._encode_deletion(other_key, self._describe(other_key, row, deleted=True))
+        except self._publication.DATABASE_ERRORS:
+            raise
+        except Exception as error:  # noqa: BLE001 - The real key has worked, so the event depends on it.
+            log.debug("the deletions of %s need a real primary key: %r", self._publication.name, error)
+            return "", ""
 
     def _to_event(self, key: Any, returned: object) -> Event[Any]:
         if returned is None:
@@ -161,8 +171,8 @@ class RowEvents:
         """Return the ``deletion_digest`` of a row's deletion event."""
         name = self._publication.name
         contents = (aggregate_id, ordering_key if payload in _EMPTY_PAYLOADS else payload)
-        subject = aggregate_id or (contents if ordering_key == f"{name}:{key}" else ordering_key)
-        return digest((name, subject))[:HALF] + digest(contents)[:HALF]
+        subject = (aggregate_id or contents) if ordering_key == f"{name}:{key}" else ordering_key
+        return (digest(name)[NAME] + digest((name, subject)))[SUBJECT] + digest(contents)[_CONTENTS]
 
     def _hash_contents(self, event: Event[Any]) -> str:
         """Hash everything that a consumer gets, except the event's ID and time."""
@@ -176,13 +186,22 @@ class RowEvents:
 
 
 def has_several_values(entry: Entry) -> bool:
-    """Return True unless the deletion's payload is JSON with at most one plain value besides its subject."""
+    """Return True unless the deletion's payload is JSON with at most one plain value that its ordering key lacks."""
     stored = json.loads(entry.deletion or "")
     try:
         payload = json.loads(base64.b64decode(stored["payload"]) or b"null")
     except ValueError:  # Such as a Protobuf message.
         return True
 
-    subject = stored["aggregate"][1] if stored["aggregate"] else stored["key"]
-    values = [each for each in (payload.values() if isinstance(payload, dict) else [payload]) if str(each) != subject]
-    return len(values) > 1 or any(isinstance(value, (dict, list)) for value in values)
+    values = list(payload.values()) if isinstance(payload, dict) else [payload]
+    if any(isinstance(value, dict | list) for value in values):
+        return True
+
+    texts = [str(value) for value in values]
+    if stored["aggregate"] and stored["aggregate"][1] not in texts:
+        texts.append(stored["aggregate"][1])
+
+    def to_words(text: str) -> str:
+        return f" {' '.join(_WORD.findall(text))} "
+
+    return sum(to_words(text) not in to_words(stored["key"] or "") for text in texts) > 1

@@ -6,11 +6,12 @@ stands for that ID, and four rules keep the copy exact:
 1. If a row gets another ID, its stored deletion is published before its new event.
 2. If another row has the ID of a published deletion, that row is published again. This includes the deletion that
    ``to_event`` returns for a *hidden* row, such as a soft-deleted one, whose entry therefore has no ID.
-   Deleting a hidden row repeats that event, unless another row has taken the ID.
+   Deleting a hidden row repeats that event only if no row is visible.
 3. An ID must not pass between rows that have their default ordering keys, because their events could arrive in any
    order. To notice this, a *tombstone* in the ledger stands for each such deletion until its event is pruned.
-4. Rule 2 finds that row by the deletion's *subject*, which is its aggregate or ordering key, or else by an equal event.
-   So rows may share a subject only if their deletions have the primary key, or nothing but the ID.
+4. Rule 2 finds that row by the deletion's *subject*, or else by an equal event. The subject is the ordering key, or
+   the aggregate if the key is the default one. So rows may share an ordering key only if their deletions have the
+   primary key, or nothing but the ID.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from dataclasses import dataclass, field
 from itertools import groupby
 from typing import Any
 
-from pillarbox.core.rows.changes import HALF, Change, RowEvents, has_several_values
+from pillarbox.core.rows.changes import NAME, SUBJECT, Change, RowEvents, has_several_values
 from pillarbox.core.rows.publication import Publication, RowDatabase
 from pillarbox.core.rows.sql.tables import Entry, Tables
 from pillarbox.db.markers import FORCED_ROW, Priority
@@ -115,7 +116,7 @@ class Ledger:
         for deletion in (*differences.deletions, *hidden):
             if public_id := deletion.entry.deletion_digest:
                 # Several rows can be about one thing, such as an order. Then only an equal deletion has the same ID.
-                found = self._tables.find_holders(public_id[:HALF])
+                found = self._tables.find_holders(public_id[SUBJECT])
                 holders.update(found if len(found) < 2 else self._tables.find_holders(public_id))
                 if self._events.has_default_key(deletion):
                     event_id = (entries if deletion.is_hidden else deleted)[deletion.key].event_id
@@ -136,14 +137,14 @@ class Ledger:
         """Fail each row that gets a deletion with several values and no primary key, if another row has its subject."""
         public_ids = _list_public_ids(differences)
         takers = {
-            key: public_id[:HALF]
+            key: public_id[SUBJECT]
             for key, public_id in public_ids.items()
             if key not in entries or entries[key].deletion_digest != public_id
             if not self._events.has_default_key(change := differences.changes[key]) and has_several_values(change.entry)
         }
 
         def find_sharing(others: dict[str, str]) -> list[str]:
-            counts = Counter(public_id[:HALF] for public_id in set((others | public_ids).values()))
+            counts = Counter(public_id[SUBJECT] for public_id in set((others | public_ids).values()))
             return [key for key, subject in takers.items() if counts[subject] > 1]
 
         holders = self._tables.find_two_holders_of_each(list(set(takers.values())))
@@ -157,9 +158,9 @@ class Ledger:
         for key in refused:
             del differences.changes[key]
             differences.failures[key] = UnpublishableWriteError(
-                "Another row has its aggregate or ordering key, and any value of its deletion may be the copy's key.",
-                fix="If copies use the primary key, add it to the deletion event. Otherwise give that event their key"
-                " as Event(aggregate=(type, ID)), or no other value. Then run resync, and resync --all.",
+                "Another row has its ordering key, and any value of its deletion event may be the copy's key.",
+                fix="If copies use the primary key, add it to the deletion event. Otherwise leave only their key in"
+                " that event, and run resync and then resync --all.",
             )
 
     def _have_primary_keys(self, keys: list[str]) -> bool:
@@ -171,13 +172,17 @@ class Ledger:
         return True
 
     def _drop_outdated_deletions(self, differences: Differences, entries: dict[str, Entry]) -> None:
-        """Do not repeat the deletion of a hidden row whose ID another row has taken."""
-        taken = {public_id[:HALF] for public_id in _list_public_ids(differences).values()}
-        for deletion in differences.deletions:
-            subject = (deletion.entry.deletion_digest or "")[:HALF]
-            was_hidden = subject and not entries[deletion.key].deletion_digest
-            if was_hidden and (subject in taken or self._tables.find_holders(subject)):
-                differences.purged.add(deletion.key)
+        """Do not repeat a hidden row's deletion, because another row may have its ID by now.
+
+        If no row is visible, none has. Then ``to_event`` may ignore ``deleted``, and its consumer needs the event.
+        """
+        hidden = {
+            deletion.key: public_id[NAME]
+            for deletion in differences.deletions
+            if (public_id := deletion.entry.deletion_digest) and not entries[deletion.key].deletion_digest
+        }
+        if hidden and (_list_public_ids(differences) or self._tables.find_holders(min(hidden.values()))):
+            differences.purged.update(hidden)
 
         differences.deletions = [each for each in differences.deletions if each.key not in differences.purged]
 

@@ -20,7 +20,7 @@ STYLES = {
     "own key": {},
     "own key and more columns": {"deletion": ("public_id", "stock")},
     "shared key": {"key": lambda _: "tenant"},
-    "shared key and own aggregate": AMBIGUOUS | {"aggregate": lambda item: ("item", item.public_id)},
+    "own key and any aggregate": {"aggregate": lambda item: ("shelf", item.stock % 2)},
 }
 each_style = pytest.mark.parametrize("style", STYLES.values(), ids=STYLES)
 
@@ -152,13 +152,9 @@ def test_a_new_ordering_key_is_refused_if_the_deletion_has_both_keys(create_item
 
 
 @pytest.mark.matrix("each_case_and_database")
-@pytest.mark.parametrize(
-    "remedy",
-    [{"aggregate": lambda item: ("item", item.public_id)}, {"deletion": ("public_id",)}],
-    ids=["aggregate", "no other value"],
-)
+@pytest.mark.parametrize("deletion", [("public_id",), ("id", "public_id", "stock")], ids=["only ID", "primary key"])
 def test_several_values_in_a_deletion_are_refused_if_rows_share_their_key(
-    create_items: Callable, remedy: dict, monkeypatch: pytest.MonkeyPatch
+    create_items: Callable, deletion: tuple, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     items = create_items(key=lambda _: "tenant")
     items.execute("INSERT INTO items VALUES (3, 'C', 3), (4, 'D', 4)")
@@ -170,10 +166,10 @@ def test_several_values_in_a_deletion_are_refused_if_rows_share_their_key(
     items.execute(f"{SWAP} WHERE id < 3", "INSERT INTO items VALUES (5, 'E', 5)")
     items.builder.build_all()
     assert read_failures(items).keys() == {"1", "2", "5"}
-    assert "Event(aggregate=(type, ID))" in read_failures(items)["5"]
+    assert "leave only their key" in read_failures(items)["5"]
     assert len(items.events()) == 4
 
-    items.declare(**AMBIGUOUS | remedy)
+    items.declare(**AMBIGUOUS | {"deletion": deletion})
     items.check()
     list(items.builder.check(force=True))
     items.assert_exact()
@@ -185,11 +181,13 @@ def test_several_values_in_a_deletion_are_refused_if_rows_share_their_key(
     ("options", "refused"),
     [
         (AMBIGUOUS, {"1", "2"}),
-        ({"deletion": ("public_id", "stock"), "aggregate": lambda _: ("order", "x")}, {"1", "2"}),
+        ({"key": lambda _: "tenant", "aggregate": lambda item: ("shelf", item.stock)}, {"1", "2"}),
+        ({"key": lambda _: "tenant", "aggregate": lambda item: ("item", item.public_id)}, set()),
+        ({"deletion": ("public_id", "stock"), "aggregate": lambda _: ("order", "x")}, set()),
         (AMBIGUOUS | {"deletion": ("id", "public_id", "stock")}, set()),
         (AMBIGUOUS | {"key": lambda item: item.public_id + "!"}, set()),
     ],
-    ids=["ordering key", "aggregate", "primary key", "own key"],
+    ids=["two columns", "other aggregate", "own aggregate", "shared aggregate", "primary key", "own key"],
 )
 def test_only_an_ambiguous_deletion_is_refused_in_the_first_batch(
     create_items: Callable, options: dict, refused: set
@@ -203,19 +201,22 @@ def test_only_an_ambiguous_deletion_is_refused_in_the_first_batch(
 @pytest.mark.parametrize(
     ("payload", "is_refused"),
     [
-        (lambda item: {"tenant": "t", "id": item.public_id}, False),
+        (lambda item: {"tenant": "a-7", "id": item.public_id}, False),
+        (lambda item: {"id": item.public_id, "part": "enant"}, True),
+        (lambda item: {"n": ["A1", "B2"].index(f"{item.public_id}{item.id}"), "stock": item.stock}, False),
         (lambda item: {"item": {"id": item.public_id, "stock": item.stock}}, True),
         (lambda item: [item.public_id, item.stock], True),
         (lambda item: f"{item.public_id} {item.stock}".encode(), True),
     ],
-    ids=["the shared key and the ID", "nested", "list", "not JSON"],
+    ids=["a part of the key", "a part of a word", "only real primary keys", "nested", "list", "not JSON"],
 )
 def test_the_values_of_a_deletion_are_counted_in_any_payload(
     create_items: Callable, payload: Callable, is_refused: bool
 ) -> None:
-    items = create_items(
-        to_event=lambda item, deleted: Event(payload(item), type=f"item.{'deleted' if deleted else 'changed'}", key="t")
-    )
+    def to_event(item, deleted: bool) -> Event:
+        return Event(payload(item), type="item.deleted" if deleted else "item.changed", key="tenant:a-7")
+
+    items = create_items(to_event=to_event)
     assert bool(read_failures(items)) == is_refused
 
 
@@ -297,6 +298,20 @@ def test_purging_a_hidden_row_does_not_delete_the_row_that_has_taken_its_id(
     assert items.execute("SELECT row_key FROM pillarbox_ledger ORDER BY row_key") == [("2",), ("3",)]
 
 
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+@pytest.mark.parametrize("key", [lambda _: None, lambda item: f"shelf:{item.id}"], ids=["default key", "other key"])
+def test_purging_a_hidden_row_adds_no_event_while_any_row_is_visible(create_items: Callable, key: Callable) -> None:
+    items = create_items(deletion=("public_id", "stock"), key=key)
+    for statement in ("UPDATE items SET stock = -1 WHERE id = 1", "INSERT INTO items VALUES (3, 'A', 3)"):
+        items.execute(statement)
+        items.builder.build_all()
+
+    events = items.events()
+    items.execute("DELETE FROM items WHERE id = 1")
+    items.builder.build_all()
+    assert items.events() == events
+
+
 @on_databases("sqlite")
 @each_style
 def test_rows_that_are_hidden_shown_and_purged_at_random_keep_the_copy_exact(
@@ -326,12 +341,14 @@ def test_a_purged_row_has_no_event_if_a_row_of_the_same_batch_takes_its_id(creat
 
 
 @on_databases("sqlite")
-def test_a_deletion_is_published_although_it_equals_the_last_event(create_items: Callable) -> None:
+@pytest.mark.parametrize("key", [lambda item: item.public_id, lambda _: None], ids=["own key", "default key"])
+def test_a_deletion_is_published_although_it_equals_the_last_event(create_items: Callable, key: Callable) -> None:
     """A `to_event` that ignores `deleted` looks the same. Its consumer needs the event to read the row again."""
-    items = create_items()
-    items.execute("UPDATE items SET stock = -1 WHERE id = 1")
+    items = create_items(key=key)
+    items.execute("UPDATE items SET stock = -1")
     items.assert_exact()
     items.execute("DELETE FROM items WHERE id = 1")
     items.assert_exact()
 
-    assert [kind for key, kind, _ in items.events() if key == "A"] == ["item.changed", "item.deleted", "item.deleted"]
+    kinds = [kind for _, kind, values in items.events() if values["public_id"] == "A"]
+    assert kinds == ["item.changed", "item.deleted", "item.deleted"]

@@ -49,7 +49,7 @@ _SELECT_LATER_EVENTS: Final = """
 """
 _SELECT_TWO_HOLDERS: Final = """
     SELECT * FROM (
-        SELECT row_key, deletion_digest FROM pillarbox_ledger WHERE deletion_digest BETWEEN ? AND ? AND digest <> ''
+        SELECT row_key, deletion_digest FROM pillarbox_ledger WHERE deletion_digest BETWEEN ? AND ?
         ORDER BY deletion_digest LIMIT 2
     ) holders
 """
@@ -182,8 +182,12 @@ class Tables:
             self._execute_for_keys("DELETE FROM pillarbox_ledger", keys)
 
     def write_entries(self, entries: Mapping[str, Entry], *, are_tombstones: bool = False) -> None:
-        """Insert or replace entries. Tombstones are stored under a hash of the name, so that checks skip them."""
-        name = digest(self.name) if are_tombstones else self.name
+        """Insert or replace entries. Tombstones get another name and digest, so that searches for rows skip them."""
+        name = self.name
+        if are_tombstones:
+            name = digest(name)
+            entries = {key: Entry(*each[:3], _bury(each.deletion_digest or "")) for key, each in entries.items()}
+
         if entries and dialect_of(self.connection) is POSTGRES:
             self.execute(_UPSERT_ON_POSTGRES, name, encode_json(entries))
         elif entries:  # PyMySQL escapes parameters slowly, and hashes and UUIDs need no escaping.
@@ -209,10 +213,12 @@ class Tables:
             holders.update(self.execute(" UNION ALL ".join([_SELECT_TWO_HOLDERS] * len(batch)), *bounds).all())
         return holders
 
-    def find_all_holders(self, digests: Collection[str]) -> Any:
+    def find_all_holders(self, digests: Collection[str]) -> list[tuple[str, str]]:
         """Return pairs of a ``deletion_digest`` and the key of a row that has it, or whose tombstone has it."""
         sql = "SELECT deletion_digest, CASE digest WHEN '' THEN deletion ELSE row_key END FROM pillarbox_ledger"
-        return digests and self.execute(f"{sql} WHERE deletion_digest IN ({placeholders(digests)})", *digests).all()
+        wanted = {stored: each for each in digests for stored in (each, _bury(each))}
+        rows = self.execute(f"{sql} WHERE deletion_digest IN ({placeholders(wanted)})", *wanted) if wanted else ()
+        return [(wanted[stored], key) for stored, key in rows]
 
     def find_later_events(self, event_ids: Collection[str]) -> Any:
         """Return pairs of one of these IDs and the type of a later event with the same ordering key."""
@@ -223,6 +229,11 @@ class Tables:
         if dialect_of(self.connection) is POSTGRES:
             return self.execute(f"{sql} WHERE {_FIND_ON_POSTGRES}", self.name, encode_json(keys))
         return self.execute(f"{sql} WHERE publication = ? AND row_key IN ({placeholders(keys)})", self.name, *keys)
+
+
+def _bury(deletion_digest: str) -> str:
+    """Return what a tombstone stores instead of this digest. No row's digest begins with an "x"."""
+    return f"x{deletion_digest[1:]}"
 
 
 def first_priority_sql(name: str) -> str:
