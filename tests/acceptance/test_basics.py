@@ -97,6 +97,7 @@ def test_an_unknown_key_in_the_file_stops_every_command_that_reads_it(inline: In
         result.assert_stderr("[PB-001] Unknown setting `relay.bacth` in other.toml", "Did you mean `relay.batch`?")
 
 
+@pytest.mark.long
 def test_json_errors_have_a_code_a_message_and_a_fix(cli: Cli) -> None:
     result = cli.run("status", "--json")
     assert result.code == 3

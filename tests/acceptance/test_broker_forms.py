@@ -56,11 +56,11 @@ def write_application(inline: Inline, form: str, url: str, database: str = "") -
     return lambda *arguments: inline.run("--app", f"{name}:pillarbox", *arguments)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "is_separate", [pytest.param(False, marks=pytest.mark.long), True], ids=["own database", "separate database"]
 )
 @pytest.mark.parametrize("form", FORMS)
-@pytest.mark.matrix("once")
 def test_commands_use_the_database_broker(inline: Inline, tmp_path: Path, form: str, is_separate: bool) -> None:
     run = write_application(inline, form, f"database+sqlite:///{tmp_path}/broker.db" if is_separate else "database")
     assert ("In the broker's database" in run("init").out) == is_separate

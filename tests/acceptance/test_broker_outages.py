@@ -76,6 +76,7 @@ def project(form: OutboxForm, redis_url: str, cli: Cli) -> Iterator[Project]:
             yield project
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("command", COMMANDS)
 def test_until_empty_sends_what_it_can_and_exits_with_4_after_the_outage_timeout(
     project: Project, cli: Cli, command: str
@@ -93,8 +94,8 @@ def test_until_empty_sends_what_it_can_and_exits_with_4_after_the_outage_timeout
     assert project.count_sent() == sendable
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", COMMANDS)
-@pytest.mark.matrix("once")
 def test_until_empty_that_starts_in_a_short_outage_sends_everything(project: Project, cli: Cli, command: str) -> None:
     project.proxy.stop_listening()
     project.add(20)
@@ -111,9 +112,9 @@ def test_until_empty_that_starts_in_a_short_outage_sends_everything(project: Pro
     assert "ERROR" not in result.err
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["relay", "run"])
 @pytest.mark.parametrize("form", [OutboxForm("tasks")], ids=["tasks"])
-@pytest.mark.matrix("once")
 def test_until_empty_exits_with_4_if_the_relay_lacks_the_application_of_a_task(
     project: Project, cli: Cli, command: str
 ) -> None:

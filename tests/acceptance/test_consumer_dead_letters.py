@@ -94,6 +94,7 @@ def test_pages_contain_each_dead_letter_once(shop: Shop, run: Run, monkeypatch: 
     assert [event_id for page in pages for event_id in page] == listed(run) == sorted(states(shop))
 
 
+@pytest.mark.matrix("once")
 @on_servers
 def test_replay_and_discard_change_only_the_selected_dead_letters_of_one_consumer(shop: Shop, run: Run) -> None:
     events = [
@@ -122,6 +123,7 @@ def test_replay_and_discard_change_only_the_selected_dead_letters_of_one_consume
     assert [row["acted_by"] for row in run("failures", "show", "A-1", "--json").json["repairs"]] == ["ann"]
 
 
+@pytest.mark.long
 @on_servers
 def test_holds_are_retried_released_and_discarded(shop: Shop, run: Run) -> None:
     for key, delay in (("a", None), ("b", None), ("c", 3_600.0)):
@@ -159,6 +161,7 @@ def test_a_canary_that_no_consumer_processes_stops_the_replay(shop: Shop, run: R
     assert states(shop) == {"a-1": "RETRY", "b-1": "DEAD"}
 
 
+@pytest.mark.long
 @on_servers
 def test_a_running_consumer_processes_replayed_events_in_order_after_a_canary(shop: Shop, run: Run) -> None:
     policy = FailurePolicy(retry=RetryPolicy(max_attempts=1))

@@ -4,6 +4,8 @@ import re
 import signal
 import socket
 
+import pytest
+
 from pillarbox.core.consumer.reporting.stats import ConsumerStats
 from pillarbox.ops.telemetry.metrics import CONSUMER_COUNTERS
 from tests.support.cli.consumer_module import write_consumer_module
@@ -13,6 +15,7 @@ from tests.support.cli.shop import Shop
 from tests.support.ops.metrics import metric_names
 
 
+@pytest.mark.long
 def test_consumer_reports_why_it_is_not_ready_then_becomes_ready_and_counts_events(
     cli: Cli, inline: Inline, shop: Shop
 ) -> None:
@@ -38,6 +41,7 @@ def test_consumer_reports_why_it_is_not_ready_then_becomes_ready_and_counts_even
         assert consumer.ended().assert_stderr().code == 0
 
 
+@pytest.mark.long
 def test_invalid_address_and_used_port_are_reported_without_a_traceback(cli: Cli, inline: Inline, shop: Shop) -> None:
     write_consumer_module(cli, shop)
     assert inline.run("consume", "stock:consumer", "--http", "9464").assert_stderr("PB-001").code == 3

@@ -139,6 +139,7 @@ def test_the_broker_alone_reveals_a_stopped_consumer_with_another_database(pipel
     assert "--inbox URL" in status["not_checked"][0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pipeline", [PAIRS[0], KAFKA, PAIRS[3]], indirect=True)
 def test_no_command_reports_success_for_a_destination_that_nobody_consumes(pipeline: Pipeline) -> None:
     (event_id,) = pipeline.order(1)
@@ -156,6 +157,7 @@ def test_a_consumer_with_a_misspelled_source_is_reported_with_its_error(pipeline
         wait_until(lambda: "PB-042" in pipeline.run("status").out, 60)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pipeline", [RABBITMQ], indirect=True)
 def test_a_source_that_has_received_nothing_is_reported_if_its_events_go_to_a_similar_name(pipeline: Pipeline) -> None:
     """RabbitMQ creates the misspelled exchange, and another consumer's queue accepts the events."""
@@ -226,6 +228,7 @@ def test_a_consumer_works_without_its_heartbeat(pipeline: Pipeline) -> None:
     assert "no heartbeat found" in pipeline.run("status").out
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "pipeline",
     [PAIRS[0], pytest.param("mysql+database", marks=[pytest.mark.services, pytest.mark.long])],
@@ -256,6 +259,7 @@ def test_an_unreachable_broker_is_listed_as_not_checked(shop: Shop, inline: Inli
     assert "hush" not in result.out
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pipeline", [PAIRS[0]], indirect=True)
 def test_a_consumer_that_fails_everything_is_critical_and_retiring_it_discards_its_events(pipeline: Pipeline) -> None:
     pipeline.order(6)
@@ -278,6 +282,7 @@ def test_a_consumer_that_fails_everything_is_critical_and_retiring_it_discards_i
     assert pipeline.shop.rows("SELECT event_id FROM pillarbox_inbox_parked") == []
 
 
+@pytest.mark.long
 @pytest.mark.services
 def test_an_erased_event_is_not_parked_when_its_running_handler_fails(inline: Inline, postgres_url: str) -> None:
     shop = Shop.create(postgres_url, f"database+sqlite:///{inline.folder / 'log.db'}")

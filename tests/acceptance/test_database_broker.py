@@ -121,7 +121,7 @@ def test_retire_and_erase_refuse_to_leave_out_a_separate_database(inline: Inline
         inline.run(*command, env={"PILLARBOX_DATABASE": shop.database}).assert_stderr("PB-001", "log.db", "--broker")
 
 
-@pytest.mark.matrix("once")
+@pytest.mark.long
 @pytest.mark.parametrize("database_name", ["postgres", "mysql", "mariadb", "sqlite"], indirect=True)
 def test_events_that_a_restore_of_the_broker_has_lost_are_reported_and_can_be_published_again(
     inline: Inline, database_url: str, tmp_path: Path

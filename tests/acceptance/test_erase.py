@@ -131,6 +131,7 @@ def create_tenants(inline: Inline, broker_file: str) -> tuple[Shop, Shop, str]:
     return acme, globex, log
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("broker_file", ["log.db", "acme.db"])
 def test_another_tenant_keeps_its_message_in_a_shared_broker(inline: Inline, broker_file: str) -> None:
     acme, globex, log = create_tenants(inline, broker_file)
@@ -175,6 +176,7 @@ def test_a_service_that_no_setting_names_keeps_its_message_dead_letter_and_effec
     assert [*tables_with(database, BOB)] == []
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize(("parts", "code"), [(["inbox"], 1), (["outbox", "inbox"], 0)], ids=["inbox", "both"])
 def test_selecting_only_the_consumer_names_the_outbox_to_select(inline: Inline, parts: list[str], code: int) -> None:
     shop = Shop.create(f"sqlite:///{inline.folder / 'shop.db'}", "")

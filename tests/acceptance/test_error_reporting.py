@@ -49,6 +49,7 @@ def with_database(url: str) -> dict[str, str]:
 # URLs and drivers -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_invalid_database_url_is_rejected(cli: Cli) -> None:
     result = cli.run("status", env=with_database("nonsense"))
     assert result.code == 3
@@ -96,6 +97,7 @@ def test_an_unknown_command_suggests_the_intended_one(inline: Inline, name: str,
     result.assert_stderr(f"Did you mean {suggestion}?")
 
 
+@pytest.mark.long
 def test_invalid_broker_url_is_rejected(cli: Cli, shop: Shop) -> None:
     result = cli.run("relay", env=shop.env | {"PILLARBOX_BROKER": "ftp://u:s3cret@h"})
     assert result.code == 3
@@ -143,6 +145,7 @@ def test_missing_broker_client_error_shows_the_install_command(
 # Servers ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_unreachable_database_is_reported(cli: Cli) -> None:
     result = cli.run("relay", "--until-empty", env=with_database(f"postgresql://u:s3cret@{CLOSED_PORT}/db"))
     assert result.code == 4
@@ -159,6 +162,7 @@ def test_unreachable_database_is_reported_by_every_command(inline: Inline, comma
     assert "s3cret" not in result.err
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("database_name", ["mysql", "postgres", "mariadb102"], indirect=True)
 def test_wrong_database_credentials_are_reported(cli: Cli, database_url: str) -> None:
     wrong = make_url(database_url).set(username="nobody_here", password="s3cret").render_as_string(hide_password=False)
@@ -168,6 +172,7 @@ def test_wrong_database_credentials_are_reported(cli: Cli, database_url: str) ->
     assert "s3cret" not in result.err
 
 
+@pytest.mark.long
 def test_wrong_broker_password_stops_a_relay_that_runs_until_empty(cli: Cli, shop: Shop, rabbitmq_url: str) -> None:
     host = rabbitmq_url.split("@", 1)[1]
     result = cli.run("relay", "--until-empty", env=shop.env | {"PILLARBOX_BROKER": f"amqp://guest:s3cret@{host}"})
@@ -205,6 +210,7 @@ def test_missing_sqlite_file_is_reported_and_not_created(inline: Inline, command
     assert not (inline.folder / "typo.db").exists()
 
 
+@pytest.mark.long
 def test_missing_tables_are_reported(cli: Cli, sqlite_url: str) -> None:
     create_own_engine(sqlite_url).connect().close()  # the file exists now
     result = cli.run("relay", "--until-empty", env=with_database(sqlite_url))
@@ -244,6 +250,7 @@ def test_missing_tables_and_schema_mismatch_are_reported_on_each_server(inline: 
 # Names ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_import_error_in_the_consumer_module_is_reported(cli: Cli) -> None:
     (cli.folder / "broken.py").write_text("\n1 / 0\n", encoding="utf-8")
     result = cli.run("consume", "broken:consumer")

@@ -98,6 +98,7 @@ def test_a_whole_destination_is_released_at_once(inline: Inline, held: HeldShop)
     assert drain(inline, held.shop) == 2
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("by_key", [True, False])
 def test_discard_keeps_the_head_for_auditing_and_unblocks_later_events(
     inline: Inline, held: HeldShop, by_key: bool

@@ -154,6 +154,7 @@ def test_a_long_keep_of_the_outboxes_extends_the_period(inline: Inline, engine: 
     result.assert_stderr("kept for 42 days")
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("has_heartbeat", [True, False])
 def test_the_broker_of_each_outbox_that_shares_the_inbox_is_checked(
     inline: Inline, engine: Engine, postgres_url: str, has_heartbeat: bool
@@ -210,6 +211,7 @@ def test_another_outboxs_broker_is_skipped_only_if_its_inbox_certainly_differs(
     assert (result.code, read_records(engine)) == (code, {"40d", "100d"} if code else set()), result
 
 
+@pytest.mark.long
 def test_a_paused_consumers_queue_does_not_count_as_empty_without_the_management_api(
     request: pytest.FixtureRequest, inline: Inline, engine: Engine, postgres_url: str, rabbitmq_url: str
 ) -> None:
@@ -242,6 +244,7 @@ def test_a_paused_consumers_queue_does_not_count_as_empty_without_the_management
     assert (while_paused.code, read_records(engine)) == (4, {"40d"})
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize(
     ("state", "is_pruned"),
     [
@@ -268,6 +271,7 @@ def test_a_busy_consumer_without_the_management_api_must_keep_up(
     assert (result.code, read_records(engine)) == ((0, set()) if is_pruned else (4, {"40d", "100d"})), result
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize(("lag", "is_pruned"), [(0.4, True), (25, False)], ids=["keeps-up", "stuck"])
 def test_a_queue_without_statistics_does_not_count_as_empty(
     inline: Inline, engine: Engine, each_rabbitmq_url: str, lag: float, is_pruned: bool
@@ -350,6 +354,7 @@ def read_suggested_commands(inline: Inline, *options: str, env: dict[str, str]) 
     return [shlex.split(line) for line in re.findall(r"^ +pillarbox (prune .*)", output, re.M)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("redis_with_entry", [1], indirect=True)
 @pytest.mark.parametrize("option", ["--broker", "--inbox", "--table-prefix", None])
 def test_the_command_that_status_suggests_works_as_printed(

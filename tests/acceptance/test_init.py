@@ -56,6 +56,7 @@ def test_init_sql_takes_the_dialect_from_the_url_and_does_not_connect(inline: In
     assert "pillarbox_event" not in printed.json["sql"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("database_name", ["sqlite", "mysql"], indirect=True)
 def test_concurrent_inits_both_succeed_and_only_one_creates_the_tables(cli: Cli, database_url: str) -> None:
     with ThreadPoolExecutor(2) as pool:

@@ -62,6 +62,7 @@ def find_consumers_reporting(text: str, engine: Engine) -> set[str]:
     return {finding.subject for finding in findings if text in " ".join(finding.evidence)}
 
 
+@pytest.mark.long
 def test_refused_join_is_an_outage_until_the_next_assignment(
     harness: ConsumerHarness, kafka_url: str, make_topic: MakeTopic, monkeypatch: pytest.MonkeyPatch
 ) -> None:

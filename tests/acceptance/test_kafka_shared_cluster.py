@@ -29,6 +29,7 @@ from tests.support.servers.kafka_requests import Api, KafkaProxy, Request
 pytestmark = pytest.mark.services
 
 
+@pytest.mark.long
 def test_status_finds_a_dead_consumer_and_a_misspelled_topic_among_350_other_groups(
     running_kafka: KafkaBroker, sqlite_url: str, inline: Inline, monkeypatch: pytest.MonkeyPatch
 ) -> None:

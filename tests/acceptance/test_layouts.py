@@ -133,6 +133,7 @@ def test_every_command_and_action_has_a_case_or_a_reason() -> None:
     assert {case.name for case in CASES if isinstance(case, Action)} == ACTIONS.keys()
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("layout", "server", "cases"),
@@ -147,7 +148,6 @@ def test_every_command_and_action_has_a_case_or_a_reason() -> None:
         pytest.param("two_services", "mysql", CASES, id="all-two_services", marks=pytest.mark.long),
     ],
 )
-@pytest.mark.matrix("once")
 def test_a_tool_reaches_all_that_was_selected_and_nothing_else(
     request: pytest.FixtureRequest, tmp_path: Path, layout: str, server: str, cases: list[Command | Action]
 ) -> None:

@@ -95,8 +95,8 @@ def service(request: pytest.FixtureRequest, inline: Inline, sqlite_url: str) -> 
 # Running consumers
 
 
+@pytest.mark.long
 @on_both_databases
-@pytest.mark.matrix("each_case_on_mysql_and_postgres")
 def test_one_of_two_consumers_is_paused_and_resumed_with_the_least_grants(
     request: pytest.FixtureRequest, inline: Inline, database_url: str
 ) -> None:
@@ -311,7 +311,7 @@ def test_an_unknown_consumer_is_refused(service: Service, command: str) -> None:
     assert service.read_pauses() == {}
 
 
-@pytest.mark.matrix("each_case_and_database")
+@pytest.mark.long
 def test_the_audit_log_has_each_pause_once(request: pytest.FixtureRequest, inline: Inline, database_url: str) -> None:
     with open_harness(request, database_url, "database", is_async=False) as harness:
         service = Service(harness, inline, database_url)

@@ -48,7 +48,7 @@ def test_two_consumers_of_one_source_both_get_the_backlog_and_every_type(on_each
     assert "no earlier events" not in log
 
 
-@pytest.mark.matrix("once")
+@pytest.mark.long
 def test_with_a_typed_binding_another_type_waits_and_status_names_its_routing_key(on_each_version: Service) -> None:
     service = on_each_version
     bind_queue(service.url, "orders", "created", "order.created")
@@ -80,7 +80,7 @@ def documented_users(on_each_version: Service) -> Iterator[dict[str, str]]:
         yield urls
 
 
-@pytest.mark.matrix("once")
+@pytest.mark.long
 def test_the_documented_permissions_are_enough(on_each_version: Service, documented_users: dict[str, str]) -> None:
     service = on_each_version
     service.deploy([("stock", "orders", documented_users["stock"])], broker=documented_users["relay"])

@@ -151,6 +151,7 @@ def test_events_that_cannot_be_checked_are_named_and_prevent_a_success(pipeline:
     assert "not checked: the events in audit: no consumer was found" in result.out
 
 
+@pytest.mark.long
 def test_a_retired_consumer_does_not_prevent_a_success(pipeline: Pipeline) -> None:
     with pipeline.consuming():
         pipeline.order(1)

@@ -105,8 +105,8 @@ def by_key(event_ids: list[str]) -> list[str]:
     return [event_id for key in range(KEYS) for event_id in event_ids[key::KEYS]]
 
 
-@pytest.mark.parametrize("deployment", BROKERS, indirect=True)
 @pytest.mark.matrix("once")
+@pytest.mark.parametrize("deployment", BROKERS, indirect=True)
 def test_after_a_restore_the_acknowledged_events_are_applied_in_order(deployment: Deployment) -> None:
     added = deployment.add(1)
     deployment.publish()

@@ -38,6 +38,7 @@ box.consumer("stock", sources=["orders"]).on("order.created")(lambda event: None
 """
 
 
+@pytest.mark.long
 def test_relay_becomes_ready_counts_published_events_and_stops_cleanly(cli: Cli, shop: Shop) -> None:
     with cli.started("relay", *HTTP_ON_ANY_PORT, "--json", env=shop.env) as relay:
         relay.until(lambda: get(relay, "/ready")[0] == 200)
@@ -64,6 +65,7 @@ def test_the_probes_report_an_outage_without_the_error_that_quotes_an_event(cli:
     assert json.loads(bodies[1])["relays"][0]["cause"] == "broker-unavailable"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("command", "server"), [("run", "broker"), ("relay", "database"), ("run", "database")])
 def test_the_readiness_probe_names_a_wrong_password(
     cli: Cli, mysql_url: str, rabbitmq4_url: str, command: str, server: str
@@ -120,6 +122,7 @@ def test_invalid_listen_address_is_rejected(cli: Cli, shop: Shop, value: str) ->
     result.assert_stderr("PB-001", "not a valid listen address")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("value", ["-1", "0", "nan", "inf", "soon"])
 def test_invalid_timeout_is_rejected(cli: Cli, shop: Shop, value: str) -> None:
     result = cli.run("relay", "--until-empty", "--timeout", value, env=shop.env)

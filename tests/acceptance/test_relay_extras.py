@@ -33,6 +33,7 @@ def test_relay_prunes_events_and_counts_them(cli: Cli, shop: Shop) -> None:
         assert relay.err.count("pruning is enabled: published events are deleted after 0.1 s") == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("archive", ["no.such.module:function"])
 def test_archive_function_that_cannot_be_imported_is_reported_at_startup(cli: Cli, shop: Shop, archive: str) -> None:
     env = shop.env | {"PILLARBOX_RETENTION__ARCHIVE": archive}

@@ -35,6 +35,7 @@ def test_two_outboxes_have_separate_metrics_and_a_combined_report(cli: Cli, tmp_
     assert [report["outbox"] for report in result.json["relays"]] == ["one", "two"]
 
 
+@pytest.mark.long
 def test_unavailable_database_does_not_affect_other_outboxes_and_recovers(cli: Cli, tmp_path: Path) -> None:
     one, two = sqlite_shop(tmp_path, "one"), sqlite_shop(tmp_path, "two")
     database = tmp_path / "two.db"

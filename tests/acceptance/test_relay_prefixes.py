@@ -48,6 +48,7 @@ def in_order(*ranges: range) -> dict[int, list[int]]:
     return {key: [n for numbers in ranges for n in numbers if n % KEYS == key] for key in range(KEYS)}
 
 
+@pytest.mark.long
 @on_each_database
 def test_outbox_with_a_missing_table_does_not_affect_the_other_and_resumes_in_order(
     cli: Cli, tmp_path: Path, database_url: str
@@ -89,6 +90,7 @@ def test_outbox_with_an_unavailable_broker_does_not_affect_the_other(
     assert sorted(n for numbers in arrived(one).values() for n in numbers) == list(range(20))
 
 
+@pytest.mark.long
 def test_two_outboxes_with_the_same_tables_are_rejected(cli: Cli, tmp_path: Path) -> None:
     (one,) = create_shops(f"sqlite:///{tmp_path / 'both.db'}", tmp_path, "one")
     result = cli.run(*configure_relay(cli, one=one, two=Shop(one.database, "database", one.table_prefix)))

@@ -112,6 +112,7 @@ def test_canary_must_be_published_before_the_rest_is_replayed(inline: Inline, sh
         assert inline.run(*replay, "--canary-timeout", "60", env=shop.env).out.startswith("Replayed 4 events")
 
 
+@pytest.mark.long
 def test_killed_replay_can_be_resumed_with_its_original_selection(cli: Cli, inline: Inline, shop: Shop) -> None:
     shop.add_events(20)
     shop.dead_letter_all()

@@ -52,6 +52,7 @@ def test_one_process_publishes_and_consumes_and_reports_on_all_its_parts(cli: Cl
     assert len(samples["pillarbox_build_info"]) == len(samples["pillarbox_relay_ready"]) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("change", "error"),
     [
@@ -65,6 +66,7 @@ def test_an_error_in_one_part_stops_the_process(cli: Cli, shop: Shop, change: st
     assert cli.run("run", env=ENV).assert_stderr(error).code == 3
 
 
+@pytest.mark.long
 def test_a_handler_that_exceeds_the_shutdown_timeout_is_rolled_back_with_exit_code_1(cli: Cli, shop: Shop) -> None:
     app = APP.replace("    pass", "    print('started', flush=True)\n    time.sleep(600)")
     (cli.folder / "shop.py").write_text(app)

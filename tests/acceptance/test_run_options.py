@@ -105,6 +105,7 @@ def test_a_slow_handler_is_interrupted_and_only_errors_are_logged(cli: Cli, shop
     assert "stopped:" not in result.err  # The relay and the consumer log this at the level "info".
 
 
+@pytest.mark.long
 @proves("--shutdown-timeout")
 def test_the_shutdown_timeout_applies_to_the_handlers_and_the_relay(cli: Cli, shop: Shop) -> None:
     prepare(cli, shop, "press_ctrl_c(); time.sleep(1)", settings="shutdown_timeout=0.01")
@@ -138,6 +139,7 @@ def test_the_relay_and_the_consumer_record_the_interval_and_log_json(cli: Cli, s
     assert json.loads(str(report))["interval"] == 300
 
 
+@pytest.mark.long
 @proves("--http")
 @pytest.mark.parametrize(("command", "relays"), [("run", 1), ("consume", 0)])
 def test_the_probes_cover_everything_that_runs(cli: Cli, shop: Shop, command: str, relays: int) -> None:
@@ -148,6 +150,7 @@ def test_the_probes_cover_everything_that_runs(cli: Cli, shop: Shop, command: st
     assert (len(ready["relays"]), [state["consumer"] for state in ready["consumers"]]) == (relays, ["stock", "mail"])
 
 
+@pytest.mark.long
 def test_a_resource_that_cannot_be_opened_ends_the_process_so_that_it_is_restarted(cli: Cli, shop: Shop) -> None:
     prepare(cli, shop, more="stock.add_resource(lambda: open('missing.pem'))")
     result = cli.run("run", env=ENV).assert_stderr("could not be opened", "No such file")
@@ -166,6 +169,7 @@ TWO_COPIES = (
 SECOND_SIGNAL = f"press_ctrl_c(); time.sleep(1.1); press_ctrl_c()\n    {HANG}"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("program", PROGRAMS)
 @pytest.mark.parametrize(
     ("handler", "timeout", "code", "handled"),
@@ -175,7 +179,6 @@ SECOND_SIGNAL = f"press_ctrl_c(); time.sleep(1.1); press_ctrl_c()\n    {HANG}"
         pytest.param(f"press_ctrl_c()\n    {HANG}", 0.1, 1, 0, id="timeout", marks=pytest.mark.long),
     ],
 )
-@pytest.mark.matrix("once")
 def test_ctrl_c_has_the_same_effect_everywhere(
     cli: Cli, shop: Shop, program: str, handler: str, timeout: float, code: int, handled: int
 ) -> None:
@@ -186,6 +189,7 @@ def test_ctrl_c_has_the_same_effect_everywhere(
     assert (result.returncode, count_handled(shop)) == (code, handled)
 
 
+@pytest.mark.long
 def test_a_temporary_consumer_is_selected_by_its_name(cli: Cli, sqlite_url: str) -> None:
     Shop.create(sqlite_url, "database")
     more = 'pillarbox.consumer("temporary:cache", sources=["orders"]).on("order.created")(handle)'

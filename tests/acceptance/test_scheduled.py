@@ -25,6 +25,7 @@ def place(shop: Shop, count: int, available_at: datetime | None = None) -> list[
     return [str(event.id) for event in queued]
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("database_name", ["sqlite", "postgres", "mysql"], indirect=True)
 def test_scheduled_events_are_published_in_order_when_they_are_due(cli: Cli, database_url: str) -> None:
     shop = Shop.create(database_url, f"database+sqlite:///{cli.folder / 'log.db'}")

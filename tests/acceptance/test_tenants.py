@@ -31,6 +31,7 @@ def tenants(request: pytest.FixtureRequest, postgres_url: str, tmp_path: Path) -
         yield deployment
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "tenants", ["search_path", pytest.param("connect_args", marks=pytest.mark.long)], indirect=True
 )
@@ -49,6 +50,7 @@ def test_a_pause_stops_both_tenants_and_one_can_be_resumed(tenants: Deployment) 
     assert (paused.code, paused.json["processes"], acme.stats.applied) == (0, 2, 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("tenants", ["connect_args"], indirect=True)
 def test_status_asks_each_tenants_own_database_broker(tenants: Deployment) -> None:
     def handle_one_event(half: Half) -> None:

@@ -106,6 +106,7 @@ def services(request: pytest.FixtureRequest, inline: Inline, tmp_path: Path) -> 
         yield services
 
 
+@pytest.mark.long
 @on_servers
 def test_the_commands_read_the_other_services_inbox(services: Services, inline: Inline) -> None:
     events = inline.run("find", "--key", "1", "--json").json["events"]
@@ -312,6 +313,7 @@ def test_an_event_that_an_inbox_only_service_lost_is_found_and_requeued(stock: S
     consume_one_order(stock, "stock")
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("option", ["--dry-run", "--until-done"])
 def test_prune_names_the_option_for_an_inbox_only_service(stock: Shop, inline: Inline, option: str) -> None:
     alone = inline.run("prune", option, "--outbox", "stock")

@@ -40,6 +40,7 @@ def shop(cli: Cli) -> Shop:
     return Shop.create(f"sqlite:///{cli.folder / 'shop.db'}", "database")
 
 
+@pytest.mark.long
 def test_run_handles_the_events_that_handlers_add_but_not_scheduled_ones(cli: Cli, shop: Shop) -> None:
     shop.add_events(5)
     shop.add_events(1, available_at=datetime.now(UTC) + timedelta(days=1))
@@ -67,6 +68,7 @@ def test_run_ends_although_the_retries_of_failing_events_are_always_due(cli: Cli
         assert shop.rows("SELECT state, attempts FROM pillarbox_inbox_parked") == [("RETRY", attempts)] * 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("waiting", [0, pytest.param(3, marks=pytest.mark.long)])
 def test_a_paused_consumer_is_not_empty_but_the_others_finish(
     cli: Cli, inline: Inline, shop: Shop, waiting: int
@@ -135,6 +137,7 @@ until_empty.STALL_TIMEOUT = 1.5
 """
 
 
+@pytest.mark.long
 def test_a_run_ends_if_a_frozen_process_keeps_the_waiting_events(cli: Cli, shop: Shop) -> None:
     shop.add_events(1)
     assert cli.run("run", "stock", "--until-empty", env=ENV).code == 0

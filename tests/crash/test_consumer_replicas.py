@@ -123,6 +123,7 @@ def test_rolling_restarts_and_kills_keep_each_key_in_order(replicas: Replicas) -
     replicas.assert_all_handled_in_order()
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("replicas", ["rabbitmq4-quorum-leased", "nats"], indirect=True)
 def test_standby_processes_take_over_in_order(replicas: Replicas) -> None:
     replicas.start(3)

@@ -125,6 +125,7 @@ def test_payment_is_charged_once_wherever_the_process_is_killed(
     assert len(bank.charges(event_id)) == len(billing.paid(event_id)) == 1
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.services
 @pytest.mark.parametrize("server", ["postgres", "mysql"])
 @pytest.mark.parametrize("point", ["effect.started", IN_FLIGHT])

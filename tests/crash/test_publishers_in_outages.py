@@ -195,6 +195,7 @@ def test_frozen_rabbitmq_node_times_out_and_the_publisher_recovers(rabbitmq_url:
     assert re.search("within 3.8 s|in time", background.failures()[0].reason), background.failures()[0]
 
 
+@pytest.mark.long
 def test_unresponsive_queue_counts_as_an_attempt_and_does_not_affect_other_queues(rabbitmq_url: str) -> None:
     """This test needs no ``fault`` marker, because it suspends only its own queue."""
     vhost = pika.URLParameters(rabbitmq_url).virtual_host

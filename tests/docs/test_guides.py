@@ -86,6 +86,7 @@ class OldProducerTests(TestCase):
 """
 
 
+@pytest.mark.long
 def test_the_migration_from_on_commit_works_in_the_example_project(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "examples" / "django", tmp_path, dirs_exist_ok=True)
     write_files("migrate-from-on-commit", tmp_path)
@@ -112,6 +113,7 @@ class EmailTests(TestCase):
 """
 
 
+@pytest.mark.long
 def test_the_email_handler_sends_its_email(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "examples" / "django", tmp_path, dirs_exist_ok=True)
     write_files("external-effects", tmp_path)

@@ -10,6 +10,7 @@ from tests.support.docs.code_blocks import blocks
 from tests.support.docs.guides import GUIDES, run_python
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("database_name", "scheme"),
     [

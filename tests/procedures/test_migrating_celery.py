@@ -121,6 +121,7 @@ def test_the_celery_guide_passes_its_tests_and_recovers_tasks_that_redis_has_los
     assert project.count("pillarbox_inbox_event") == 7
 
 
+@pytest.mark.long
 def test_django_refuses_a_second_application_that_a_relay_would_take_for_the_projects(tmp_path: Path) -> None:
     project = CeleryProject(tmp_path, f"sqlite:///{tmp_path}/shop.db", "")
     project.copy_from_guide("celery", "mysite/settings.py")
@@ -133,6 +134,7 @@ def test_django_refuses_a_second_application_that_a_relay_would_take_for_the_pro
     assert "Two Celery applications are named 'mysite'" in project.manage("shell", "-c", script, status=1)
 
 
+@pytest.mark.long
 def test_a_celery_module_without_an_application_does_not_stop_a_relay_for_events(tmp_path: Path) -> None:
     project = CeleryProject(tmp_path, f"sqlite:///{tmp_path}/shop.db", "")
     project.write("mysite/__init__.py", "")

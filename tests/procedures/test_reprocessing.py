@@ -48,6 +48,7 @@ def prune_outbox(workload: Workload, condition: str = "1 = 1") -> None:
     workload.outbox.execute(*(f"DELETE FROM pillarbox_{table} WHERE {condition}" for table in ("receipt", "event")))
 
 
+@pytest.mark.matrix("once")
 @runs_on("kafka", "database", "mysql+database", "mysql+kafka", "rabbitmq", "nats", "redis", in_ci="kafka")
 def test_the_period_runs_before_the_failed_the_buffered_and_the_unread_events(workload: Workload) -> None:
     stock = workload.stock
@@ -100,6 +101,7 @@ def test_a_running_consumer_continues_by_itself(workload: Workload) -> None:
     assert workload.inbox.execute(audit) == [("ann", "wrong totals", 10)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("workload", ["database", "nats", "redis"], indirect=True)
 @pytest.mark.services
 def test_the_broker_is_enough_after_the_outbox_was_pruned(workload: Workload) -> None:
@@ -136,6 +138,7 @@ def test_the_outbox_gives_the_order_of_publication(workload: Workload) -> None:
     assert (original["scheduled"], original["a"]) == ([1, 0], [0, 1])
 
 
+@pytest.mark.long
 @runs_on("database", in_ci="database")
 def test_a_requeued_event_returns_to_its_place(workload: Workload) -> None:
     workload.add_round(rare=False)
@@ -153,6 +156,7 @@ def test_a_requeued_event_returns_to_its_place(workload: Workload) -> None:
     workload.assert_applied_once_in_order(workload.stock)
 
 
+@pytest.mark.long
 @runs_on("database", "kafka", in_ci="database")
 def test_nothing_changes_unless_one_place_has_all_events(workload: Workload) -> None:
     handle_rounds(workload)
@@ -170,6 +174,7 @@ def test_nothing_changes_unless_one_place_has_all_events(workload: Workload) -> 
     assert read_inbox(workload) == before
 
 
+@pytest.mark.long
 @runs_on("rabbitmq", in_ci="rabbitmq")
 def test_the_advice_leads_from_the_consumers_own_database_to_a_resumed_consumer(workload: Workload) -> None:
     name = workload.stock.name
@@ -194,6 +199,7 @@ def test_the_advice_leads_from_the_consumers_own_database_to_a_resumed_consumer(
     workload.assert_applied_once_in_order(workload.stock)
 
 
+@pytest.mark.long
 @runs_on("database", in_ci="database")
 def test_nothing_changes_if_the_source_of_an_event_is_unknown(workload: Workload) -> None:
     workload.stock.sources.append("copies")
@@ -206,6 +212,7 @@ def test_nothing_changes_if_the_source_of_an_event_is_unknown(workload: Workload
     assert (refused.code, "may have come from 'copies' or from 'orders'" in refused.err) == (1, True)
 
 
+@pytest.mark.long
 @runs_on("database", in_ci="database")
 def test_nothing_changes_while_a_handler_runs_or_a_claim_is_open(workload: Workload) -> None:
     stock, started, may_finish = workload.stock, Flag(), Flag()
@@ -229,6 +236,7 @@ def test_nothing_changes_while_a_handler_runs_or_a_claim_is_open(workload: Workl
     assert read_inbox(workload) == before
 
 
+@pytest.mark.long
 @runs_on("database", in_ci="database")
 def test_the_preview_lists_what_repeats_and_what_stays_out(workload: Workload) -> None:
     stock, effects, calls = workload.stock, Effects(workload.stock.name, workload.inbox.engine), []
@@ -284,6 +292,7 @@ main()
 """
 
 
+@pytest.mark.long
 @runs_on("database", in_ci="database")
 @pytest.mark.parametrize("after", ["parking", "commit"])
 def test_a_killed_command_can_be_repeated(workload: Workload, after: str) -> None:
@@ -304,6 +313,7 @@ def age_inbox_records(workload: Workload, days: int) -> None:
     workload.inbox.execute(f"UPDATE pillarbox_inbox_event SET applied_at = applied_at - INTERVAL '{days}' DAY")
 
 
+@pytest.mark.matrix("once")
 @runs_on("database", "mysql+database", in_ci="database")
 @pytest.mark.parametrize("pruner", ["consumer", "command", "command for one"])
 def test_a_period_whose_records_were_pruned_is_refused_in_the_preview(workload: Workload, pruner: str) -> None:
@@ -332,6 +342,7 @@ def test_a_period_whose_records_were_pruned_is_refused_in_the_preview(workload: 
     assert ("PB-136" in other.err) == (pruner == "command")
 
 
+@pytest.mark.long
 @runs_on("database", "mysql+database", in_ci="database")
 def test_a_renamed_consumer_lacks_the_records_that_were_pruned_under_its_old_name(workload: Workload) -> None:
     stock, old_name = workload.stock, workload.stock.name
@@ -389,6 +400,7 @@ def test_the_erasure_of_another_services_namesake_leaves_out_no_event(workload: 
     assert reprocess(workload, "--json").json["events"] == 1
 
 
+@pytest.mark.long
 @runs_on("database", in_ci="database")
 @pytest.mark.parametrize(("setting", "limit"), [("max_parked", 5), ("max_parked_bytes", 1000), ("max_parked", 6)])
 def test_the_preview_warns_if_the_consumer_would_reach_its_limit(workload: Workload, setting: str, limit: int) -> None:

@@ -42,6 +42,7 @@ def test_a_late_handler_gets_the_events_that_were_dropped(workload: Workload) ->
     workload.assert_applied_once_in_order(workload.mail)
 
 
+@pytest.mark.long
 @runs_on("rabbitmq", "kafka", "database", in_ci="rabbitmq")
 def test_requeue_names_the_consumers_that_would_handle_the_events_and_asks(workload: Workload) -> None:
     stock, mail = workload.stock, workload.mail
@@ -75,6 +76,7 @@ def test_requeue_names_the_consumers_that_would_handle_the_events_and_asks(workl
     assert {consumer["unrecorded"] for consumer in confirmed.json["consumers"]} == {None}
 
 
+@pytest.mark.long
 @runs_on("rabbitmq", "mysql+database", in_ci="rabbitmq")
 @pytest.mark.parametrize("remedy", ["handler", pytest.param("ignore", marks=pytest.mark.long)])
 def test_another_services_new_type_waits_until_it_is_handled_or_ignored(workload: Workload, remedy: str) -> None:
@@ -181,6 +183,7 @@ def test_a_consumer_gets_the_events_that_were_deleted_while_it_was_down(workload
     workload.assert_applied_once_in_order(workload.stock)
 
 
+@pytest.mark.long
 @runs_on("kafka", "nats", "redis", "database", in_ci="kafka")
 def test_a_service_without_an_outbox_reports_deleted_events_until_they_are_recovered(workload: Workload) -> None:
     mail, inbox = workload.mail, workload.create_database()
@@ -229,6 +232,7 @@ def test_a_consumer_gets_the_events_that_another_environment_took(workload: Work
     workload.assert_applied_once_in_order(workload.stock)
 
 
+@pytest.mark.matrix("once")
 @runs_on("database", "kafka", "rabbitmq", in_ci="database")
 def test_requeue_refuses_while_unread_messages_would_overtake_its_events(
     workload: Workload, monkeypatch: pytest.MonkeyPatch

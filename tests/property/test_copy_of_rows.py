@@ -42,7 +42,7 @@ def write(session: Session, rng: random.Random) -> None:
     rng.choice(writes)()
 
 
-@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+@pytest.mark.matrix("once")
 @on_databases("postgres", "mysql", "mariadb", pytest.param("sqlite", marks=pytest.mark.long))
 @pytest.mark.parametrize(
     ("seed", "kills"), [(1, 2), pytest.param(2, 20, marks=[pytest.mark.long, pytest.mark.timeout(600)])]

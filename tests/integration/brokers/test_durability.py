@@ -78,6 +78,7 @@ def add_tasks(harness: OutboxHarness, library: str, url: str, *, durable: bool =
         return broker, "dramatiq:default"
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("library", ["celery", "dramatiq"])
 @pytest.mark.parametrize(
     ("setting", "weak", "safe"), [("appendonly", "no", "yes"), ("maxmemory-policy", "allkeys-lru", "volatile-lru")]
@@ -112,6 +113,7 @@ def test_tasks_are_sent_to_a_default_redis_if_the_risk_is_accepted(
     assert redis.client.llen(queue) == harness.count("pillarbox_receipt") == 3
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("library", ["celery", "dramatiq"])
 def test_tasks_wait_while_their_redis_denies_info(harness: OutboxHarness, redis: OwnRedis, library: str) -> None:
     redis.client.execute_command("ACL SETUSER shop on >secret ~* &* +@all -@dangerous")
@@ -234,6 +236,7 @@ def test_a_stream_that_discards_unread_events_is_refused_unless_the_risk_is_acce
         assert isinstance(publish(publisher, Topic(name)), Confirmed)
 
 
+@pytest.mark.long
 @pytest.mark.services
 def test_on_a_cluster_a_stream_needs_replicas() -> None:
     def configure_stream(action: str, replicas: int) -> bool:

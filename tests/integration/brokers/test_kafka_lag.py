@@ -215,6 +215,7 @@ def test_lag_of_each_stopped_group_includes_all_partitions_and_the_oldest_record
     assert hours_behind == {stock: 5, new: 9, other: 1}
 
 
+@pytest.mark.long
 def test_status_that_cannot_wait_reports_the_broker_as_not_checked_until_it_answers(
     groups: ProxiedGroups, sqlite_url: str
 ) -> None:

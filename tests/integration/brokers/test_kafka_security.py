@@ -99,6 +99,7 @@ def test_password_file_is_reloaded_when_it_changes(broker: KafkaBroker, tmp_path
 # Passwords ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256"])
 @pytest.mark.parametrize("over_tls", [True, False])
 def test_PB_008_correct_password_is_accepted_and_a_wrong_one_fails_before_the_deadline(

@@ -105,6 +105,7 @@ def read_refusal(url: str) -> BrokerUnavailableError:
     return caught.value
 
 
+@pytest.mark.matrix("once")
 def test_a_broker_with_a_plain_ca_is_accepted_and_verified(url: str, folder: Path) -> None:
     trusting = f"{url}&ca={folder}/ca.pem"
     open_publisher(trusting, timeout=60).close()

@@ -69,6 +69,7 @@ def test_connection_that_opens_after_the_deadline_is_used_for_the_next_batch(
     assert len(broker.bodies()) == 1
 
 
+@pytest.mark.long
 def test_missing_heartbeats_close_an_idle_connection(broker: RabbitBroker, caplog: pytest.LogCaptureFixture) -> None:
     """pika detects this within 2 * (heartbeat + 5) seconds. Otherwise the next publish would wait for its deadline."""
     with closing(open_publisher(f"{broker.url}?heartbeat=1", timeout=10)) as publisher:

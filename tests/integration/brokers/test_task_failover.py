@@ -121,6 +121,7 @@ def test_celerys_broker_password_applies_to_the_first_of_several_urls(
     assert_all_are_sent(harness, app)
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("fault", ["refused", "frozen", "ignored", "read-only"])
 def test_celery_asks_the_second_sentinel(harness: OutboxHarness, stack: ExitStack, primary: OwnRedis, fault: str):
     if fault == "read-only":  # This Sentinel has missed a failover.
@@ -139,6 +140,7 @@ def test_celery_asks_the_second_sentinel(harness: OutboxHarness, stack: ExitStac
     assert list(primary.client.info("keyspace")) == ["db1"]
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("fault", ["refused", "frozen", "ignored"])
 def test_dramatiq_asks_the_second_sentinel(harness: OutboxHarness, stack: ExitStack, primary: OwnRedis, fault: str):
     ports = [open_broken_port(stack, fault), stack.enter_context(own_sentinel(primary)).port]
@@ -149,6 +151,7 @@ def test_dramatiq_asks_the_second_sentinel(harness: OutboxHarness, stack: ExitSt
     assert primary.client.llen("dramatiq:default") >= 10
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("fault", ["refused", "frozen"])
 @pytest.mark.parametrize("library", ["celery", "dramatiq"])
 def test_tasks_use_the_second_rabbitmq_url(
@@ -168,6 +171,7 @@ def test_tasks_use_the_second_rabbitmq_url(
     assert queue.method.message_count >= 10
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("library", ["celery", "dramatiq"])
 def test_tasks_follow_a_failover_in_which_the_old_primary_keeps_its_connections(
     harness: OutboxHarness, stack: ExitStack, redis_url: str, library: str

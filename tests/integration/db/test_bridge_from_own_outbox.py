@@ -71,10 +71,12 @@ def check_bridge(url: str, folder: Path) -> None:
         assert versions == list(range(1, len(versions) + 1))
 
 
+@pytest.mark.long
 def test_on_postgresql(postgres_url: str, tmp_path: Path) -> None:
     check_bridge(postgres_url, tmp_path)
 
 
+@pytest.mark.long
 def test_on_mysql(mysql_url: str, tmp_path: Path) -> None:
     check_bridge(mysql_url, tmp_path)
 

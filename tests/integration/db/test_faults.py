@@ -160,6 +160,7 @@ def test_a_settlement_is_written_exactly_once_after_a_failure_at_any_statement(
     raise AssertionError("the settlement ran more than MAX_STATEMENTS statements")
 
 
+@pytest.mark.matrix("once")
 @each_dialect
 def test_other_store_methods_survive_a_lost_connection_at_any_statement(outbox: SqlOutbox) -> None:
     harness = Harness(outbox)
@@ -207,8 +208,8 @@ def release_and_acquire(relay: ManualRelay, numbers: list[int]) -> list[int]:
     return [progress.lease.partition_no for progress in relay.acquire(numbers)]
 
 
+@pytest.mark.matrix("once")
 @each_server
-@pytest.mark.matrix("each_case_on_mysql_and_postgres")
 def test_a_lock_conflict_is_retried_and_raises_database_busy_if_it_persists(outbox: SqlOutbox) -> None:
     engine = create_own_engine(outbox.url, timeouts=Timeouts(lock=1))
     store = SqlStore(engine, relay_id="a", lease=60.0, pause=lambda _: None)

@@ -162,6 +162,7 @@ def test_a_creator_is_refused_only_if_its_connections_outlast_close(database_url
     pooled.dispose()
 
 
+@pytest.mark.long
 def test_PB_008_a_password_masked_by_str_is_named_as_the_cause(postgres: Server) -> None:
     engine = create_engine(postgres.url.set(password="right"))
     with pytest.raises(AccessDeniedError, match=r"str\(engine\.url\) hides it"):

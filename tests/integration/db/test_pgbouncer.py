@@ -44,6 +44,7 @@ def session_states(engine: Engine) -> set[tuple[object, ...]]:
     return states
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize(
     ("pooled_url", "own_engine"),
     [(REFUSES_OPTIONS, False), (IGNORES_OPTIONS, True)],
@@ -94,6 +95,7 @@ def test_outbox_relay_inbox_and_consumer_work_and_leave_no_session_state(
     observer.dispose()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg_async"])
 @pytest.mark.parametrize("pooled_url", [REFUSES_OPTIONS], indirect=True, ids=["refuses-options"])
 def test_an_async_consumer_works_behind_a_pooler(pooled_url: str, tmp_path: Path, driver: str) -> None:

@@ -75,6 +75,7 @@ def query(url: str, sql: str) -> int:
         return connection.scalar(text(sql))
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize(("mode", "processes"), [("transaction", 2), ("session", 2), ("transaction", 5)])
 def test_handlers_with_effects_leave_connections_for_web_requests(
     postgres_url: str, tmp_path: Path, mode: str, processes: int
@@ -89,6 +90,7 @@ def test_handlers_with_effects_leave_connections_for_web_requests(
         assert query(postgres_url, MOST_AT_ONCE) == 3
 
 
+@pytest.mark.long
 def test_workers_do_not_grow_behind_a_pooler(postgres_url: str, tmp_path: Path) -> None:
     with run_shop(postgres_url, tmp_path, "transaction", processes=1, uses_effects=False):
         wait_until(lambda: count(postgres_url, "charge") >= 60, 60, what="more events")

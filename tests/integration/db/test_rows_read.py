@@ -195,8 +195,8 @@ def test_every_statement_reads_a_bounded_number_of_rows(
     assert task_queries <= meter.largest.keys(), "the scenario has missed the queries about tasks"
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
-@pytest.mark.matrix("each_case_on_mysql_and_postgres")
 @pytest.mark.parametrize("database_name", ["postgres", "mysql", "mysql57", "mariadb"], indirect=True)
 def test_the_usual_statements_read_a_bounded_number_of_rows_beside_a_week_of_events(
     engine: Engine, inline: Inline, monkeypatch: pytest.MonkeyPatch
@@ -230,8 +230,8 @@ def test_the_usual_statements_read_a_bounded_number_of_rows_beside_a_week_of_eve
             assert not connection.exec_driver_sql(f"SELECT 1 FROM pillarbox_{rows}").all(), f"not pruned: {rows}"
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
-@pytest.mark.matrix("each_case_on_mysql_and_postgres")
 @pytest.mark.parametrize("statistics", ["current", pytest.param("outdated", marks=pytest.mark.long)])
 def test_checking_scattered_events_for_pruning_reads_a_bounded_number_of_rows(engine: Engine, statistics: str) -> None:
     """The scenario prunes neighboring events, which form one range of IDs. Here, each event is a separate range."""

@@ -88,6 +88,7 @@ def test_consumers_and_async_engines_refuse_postgres_without_tls(postgres_url: s
         first_row(create_own_engine(engine))
 
 
+@pytest.mark.long
 def test_debezium_gets_the_tls_of_connect_args(certificates: Path) -> None:
     files = {"ssl_cert_file": f"{certificates}/postgres.pem", "ssl_key_file": f"{certificates}/postgres.key"}
     tls = {"sslmode": "verify-ca", "sslrootcert": f"{certificates}/ca.pem"}

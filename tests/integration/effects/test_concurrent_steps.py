@@ -128,6 +128,7 @@ def test_steps_in_other_tasks_make_a_dead_letter_whose_replay_refunds(
     trips.assert_dead_until_corrected(reader, list(forms), correct=forms.clear)
 
 
+@pytest.mark.matrix("once")
 @on_drivers("postgres-psycopg", "mysql-pymysql")
 def test_steps_in_other_threads_make_a_dead_letter_whose_replay_refunds(engine: Engine) -> None:
     trips = Trips(engine)

@@ -59,8 +59,8 @@ class Billing:
         return count_outcomes()
 
 
+@pytest.mark.matrix("once")
 @on_postgres_and_mysql
-@pytest.mark.matrix("each_case_on_mysql_and_postgres")
 def test_each_charge_gets_its_row_whatever_exception_arrives(engine: Engine) -> None:
     billing = Billing(engine)
 

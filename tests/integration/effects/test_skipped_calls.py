@@ -133,6 +133,7 @@ def test_a_saga_outside_a_handler_cannot_repeat_a_step_name(engine: Engine) -> N
             steps.call("charge", str)
 
 
+@pytest.mark.matrix("once")
 @on_drivers("postgres-psycopg", "mysql-pymysql")
 @pytest.mark.parametrize("failing_call", ["ship", "refund"])
 def test_a_saga_does_not_abort_while_it_skips_a_step_that_needs_an_undo(engine: Engine, failing_call: str) -> None:

@@ -32,6 +32,7 @@ def can_publish(engine: Engine, prefix: str) -> bool:
     return relay.stats.sent == 1
 
 
+@pytest.mark.matrix("once")
 def test_create_all_builds_an_outbox_that_survives_emptying_and_drop_all_removes_it(
     database_url: str, metadata: MetaData, prefix: str
 ) -> None:

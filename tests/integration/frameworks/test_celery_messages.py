@@ -317,6 +317,7 @@ def test_redis_gets_the_messages_that_apply_async_sends(redis: Broker, engine: E
     compare_messages(redis, engine)
 
 
+@pytest.mark.long
 def test_sqs_gets_the_messages_that_apply_async_sends(sqs: Broker, engine: Engine) -> None:
     compare_messages(sqs, engine)
 

@@ -53,8 +53,8 @@ def test_test_databases_are_created_cloned_for_parallel_runs_and_dropped(databas
     assert "Cloning" in project.manage("test", "shop", "cases.case_adding", "--parallel=2")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("parallel", ["--parallel=1", "--parallel=2"])
-@pytest.mark.matrix("once")
 def test_manage_py_test_starts_no_relay(parallel: str, tmp_path: Path) -> None:
     (tmp_path / "test_no_relay.py").write_text(
         "import threading\n"
@@ -203,6 +203,7 @@ def test_commands_use_the_options_of_each_database_in_each_process(
     assert "Choose one of: stock" in project.manage("pillarbox", "consume", "stok", status=3)
 
 
+@pytest.mark.long
 def test_check_reports_a_storage_engine_without_transactions(mariadb_url: str, tmp_path: Path) -> None:
     project = Project(tmp_path, mariadb_url)
     project.settings["DATABASES"]["default"]["OPTIONS"]["init_command"] = "SET default_storage_engine = MyISAM"
@@ -217,13 +218,14 @@ def test_each_revision_of_the_tables_has_a_django_migration() -> None:
     assert revisions == list(range(1, latest_revision() + 1))
 
 
-@pytest.mark.matrix("each_case")
+@pytest.mark.long
 @pytest.mark.parametrize("database_name", ["sqlite", "postgres", "mysql"], indirect=True)
 def test_sqlmigrate_prints_sql_that_creates_the_tables(database_url: str, tmp_path: Path) -> None:
     run_script(database_url, Project(tmp_path, database_url).manage("sqlmigrate", "pillarbox", "0001", "--skip-checks"))
     assert all("is up to date" in sentence for sentence in install(database_url, revision=1))
 
 
+@pytest.mark.long
 def test_a_migration_installs_only_its_own_revision_and_in_the_schema_of_the_tables(
     postgres_url: str, tmp_path: Path
 ) -> None:

@@ -29,6 +29,7 @@ inbox.end()
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("database_name", "level", "reads_committed"),
     [("postgres", 3, False), ("mysql", "repeatable read", False), ("mysql", "read committed", True)],
@@ -137,6 +138,7 @@ with transaction.atomic():
 """
 
 
+@pytest.mark.long
 def test_a_consumer_takes_the_sqlite_write_lock_at_begin_with_djangos_default_options(
     sqlite_url: str, tmp_path: Path
 ) -> None:
@@ -243,6 +245,7 @@ assert read_session() != first
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
 def test_an_idle_connection_is_reused_unless_the_server_has_closed_it(database_url: str, tmp_path: Path) -> None:
     install(database_url, ["inbox"])
@@ -280,6 +283,7 @@ with inbox.without_transaction():
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
 def test_a_connection_that_a_proxy_keeps_open_but_silent_is_replaced(database_url: str, tmp_path: Path) -> None:
     install(database_url, ["inbox"])
@@ -339,6 +343,7 @@ assert (Reservation.objects.count(), consumer.stats.retried, consumer.stats.data
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
 def test_a_connection_that_a_handler_left_unusable_does_not_reach_the_next_event(
     database_url: str, tmp_path: Path

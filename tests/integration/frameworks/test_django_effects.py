@@ -113,8 +113,8 @@ def manage(folder: Path, *arguments: str) -> str:
     return result.stderr
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("database_name", ["sqlite", "postgres", "mysql"], indirect=True)
-@pytest.mark.matrix("once")
 def test_effects_of_a_test_stay_in_the_test_database_which_can_be_dropped(database_url: str, tmp_path: Path) -> None:
     create_project(tmp_path, database_url)
     (tmp_path / "billing.py").write_text(BILLING)

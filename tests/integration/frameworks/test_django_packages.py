@@ -15,6 +15,7 @@ def write_app(folder: Path, name: str, **modules: str) -> None:
         (folder / name / f"{module}.py").write_text(textwrap.dedent(source))
 
 
+@pytest.mark.long
 def test_events_of_all_tenants_are_published_with_the_app_in_tenant_apps(postgres_url: str, tmp_path: Path) -> None:
     models = """
         from django_tenants.models import DomainMixin, TenantMixin
@@ -72,6 +73,7 @@ def test_events_of_all_tenants_are_published_with_the_app_in_tenant_apps(postgre
     assert count(postgres_url, "public.pillarbox_receipt") == 2
 
 
+@pytest.mark.long
 def test_a_broken_consumers_module_stops_only_consumers_that_may_need_it(sqlite_url: str, tmp_path: Path) -> None:
     write_app(tmp_path, "chat", consumers="from channels_is_not_installed.generic import WebsocketConsumer")
     project = Project(tmp_path, sqlite_url)

@@ -91,6 +91,7 @@ assert Order.objects.get(pk=1).total == 0, "Other code should still read from th
 """
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("router", ["ReplicaRouter", "ReadRouter"])
 def test_handlers_and_tasks_lose_no_update(postgres_url: str, tmp_path: Path, router: str) -> None:
     (tmp_path / "routers.py").write_text(ROUTER)
@@ -107,6 +108,7 @@ def test_handlers_and_tasks_lose_no_update(postgres_url: str, tmp_path: Path, ro
     assert count(postgres_url, "shop_order WHERE total = 10") == 3
 
 
+@pytest.mark.long
 def test_a_model_that_is_only_read_from_another_database_is_read_there_in_a_handler(
     postgres_url: str, tmp_path: Path
 ) -> None:
@@ -126,6 +128,7 @@ def test_a_model_that_is_only_read_from_another_database_is_read_there_in_a_hand
         assert "the total is 2" in run_script(project, READ_IN_A_HANDLER)
 
 
+@pytest.mark.long
 def test_a_handler_needs_only_the_privilege_to_read_another_databases_model(postgres_url: str, tmp_path: Path) -> None:
     (tmp_path / "routers.py").write_text(ROUTER)
     project = Project(tmp_path, postgres_url)

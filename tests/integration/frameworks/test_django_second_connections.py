@@ -160,6 +160,7 @@ assert Order.objects.count() == 1
 """
 
 
+@pytest.mark.long
 def test_a_tasks_plain_set_is_refused_behind_a_pooler(postgres_url: str, tmp_path: Path) -> None:
     project = Project(tmp_path, postgres_url)
     project.migrate()
@@ -168,6 +169,7 @@ def test_a_tasks_plain_set_is_refused_behind_a_pooler(postgres_url: str, tmp_pat
         run_script(project, ONCE_SCRIPT + SET_BEHIND_POOLER)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
 def test_a_setting_in_composed_sql_does_not_outlast_its_task(postgres_url: str, driver: str, tmp_path: Path) -> None:
     project = Project(tmp_path, postgres_url, driver)

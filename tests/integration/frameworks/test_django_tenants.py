@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.support.frameworks.django_example import Project, database, run_script
 from tests.support.frameworks.serving import count
 
@@ -34,6 +36,7 @@ call_command("pillarbox", "status", skip_checks=False)
 """
 
 
+@pytest.mark.long
 def test_the_commands_run_without_a_tenant_and_the_relay_reads_each_listed_database(tmp_path: Path) -> None:
     urls = {alias: f"sqlite:///{tmp_path}/{alias}.db" for alias in ("default", "acme")}
     (tmp_path / "routers.py").write_text(ROUTER)

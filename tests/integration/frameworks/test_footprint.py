@@ -62,9 +62,9 @@ def test_the_modules_that_must_stay_unloaded_exist() -> None:
     assert [name for name in NOT_FOR_THE_APP if find_spec(name) is None] == []
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="reads the process's memory from /proc")
 @pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
-@pytest.mark.matrix("once")
 def test_django_loads_each_part_when_it_is_first_used(database_url: str) -> None:
     install(database_url)
     steps = ["start", "request", "add", "import_task_backend", "define_task", "delay", "check"]
@@ -84,6 +84,7 @@ def test_django_loads_each_part_when_it_is_first_used(database_url: str) -> None
     assert installed["add"].megabytes - plain["request"].megabytes <= MAX_MEGABYTES_AFTER_ADD
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("statement", ["celery import delay, once", "dramatiq import once, send"])
 def test_importing_a_task_integration_loads_no_consumer_relay_or_tool(statement: str) -> None:
     output = run_python("-c", f"import sys; from pillarbox.frameworks.{statement}; print(*sys.modules)")

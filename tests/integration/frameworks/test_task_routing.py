@@ -255,6 +255,7 @@ def test_no_consumer_gets_a_task(harness: OutboxHarness, create_app: CreateApp, 
 # What a relay cannot send
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize(
     ("case", "remedy"), [("missing", "PILLARBOX_TASKS"), ("ambiguous", "a new name"), ("events", "PILLARBOX_BROKER")]
 )
@@ -335,6 +336,7 @@ def test_a_stub_broker_gets_tasks_only_in_tests(harness: OutboxHarness, monkeypa
     assert is_test or "is a StubBroker" in findings(harness)["no-broker"]
 
 
+@pytest.mark.long
 def test_a_relay_whose_application_has_another_broker_takes_nothing_until_the_switch(
     database_url: str, redis: OwnRedis, create_app: CreateApp
 ) -> None:
@@ -457,6 +459,7 @@ def test_a_switch_needs_a_usable_broker_and_changes_only_its_own_application(
         drain(harness, tasks=[moved_shop, moved_mail])
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize(
     "damage", ["task_brokers = '[['", "broker_type = 'database', broker_addresses = '[['"], ids=["tasks", "events"]
 )
@@ -545,6 +548,7 @@ class HangingPublisher(Publisher):
         return False
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("begins", ["before the start", "later"])
 def test_tasks_wait_for_only_one_timeout_of_the_event_broker(
     harness: OutboxHarness, redis: OwnRedis, create_app: CreateApp, begins: str
@@ -579,6 +583,7 @@ def test_tasks_wait_for_only_one_timeout_of_the_event_broker(
     assert queued_numbers(redis) == [0, 1, 2, 3]
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("library", ["celery", "dramatiq"])
 def test_events_continue_while_the_broker_of_tasks_is_frozen(
     harness: OutboxHarness, redis: OwnRedis, create_app: CreateApp, library: str
@@ -612,8 +617,8 @@ def test_events_continue_while_the_broker_of_tasks_is_frozen(
     assert redis.client.llen("celery" if library == "celery" else "dramatiq:default") >= 4
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("library", ["celery", "dramatiq"])
-@pytest.mark.matrix("once")
 def test_a_full_queue_delays_only_its_own_tasks(
     harness: OutboxHarness, rabbitmq_url: str, create_app: CreateApp, library: str
 ) -> None:
@@ -673,6 +678,7 @@ class SlowlyFailingPublisher(Publisher):
         return Confirmed()
 
 
+@pytest.mark.long
 def test_an_event_that_slowly_breaks_its_connection_uses_attempts_beside_tasks(
     harness: OutboxHarness, redis: OwnRedis, create_app: CreateApp
 ) -> None:
@@ -739,6 +745,7 @@ def test_a_relay_is_not_ready_while_only_the_broker_of_its_tasks_is_down(
 # The tools
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("events", ["none", "database", pytest.param("kafka", marks=pytest.mark.kafka)])
 def test_the_tools_name_a_tasks_queue_and_do_not_look_for_it_on_the_event_broker(
     harness: OutboxHarness, redis: OwnRedis, create_app: CreateApp, inline: Inline, events: str, request

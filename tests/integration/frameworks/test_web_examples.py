@@ -71,6 +71,7 @@ def test_each_worker_runs_a_relay_and_releases_its_leases_at_shutdown(
     assert count(postgres_url, "pillarbox_partition WHERE owner <> ''") == 0
 
 
+@pytest.mark.matrix("once")
 def test_the_core_imports_no_framework_and_an_integration_names_the_missing_one() -> None:
     code = """if True:
         import importlib, sys, pytest

@@ -27,8 +27,8 @@ TENANT_SQL = {
 }
 
 
+@pytest.mark.matrix("once")
 @on_main_drivers
-@pytest.mark.matrix("each_case_and_database")
 @pytest.mark.parametrize("batch", [1, 10])
 def test_plain_set_does_not_reach_another_event(service: Service, batch: int) -> None:
     select_tenant, has_tenant = TENANT_SQL[service.engine.name]

@@ -141,6 +141,7 @@ def test_server_that_rejects_writes_during_a_handler_does_not_count_as_an_attemp
     assert (len(attempts), len(proxied.harness.effects()), consumer.stats.dead) == (2, 1, 0)
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("write", [write_effect, write_and_swallow])
 @pytest.mark.parametrize("batch", [1, 3])
 def test_connection_that_ends_before_the_commit_counts_as_an_attempt_of_only_that_event(
@@ -340,6 +341,7 @@ def test_wrong_password_is_reported_without_revealing_it(mysql_url: str) -> None
     assert "s3cr3t" not in str(caught.value)
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize(
     "statement", ["COMMIT", "CREATE TABLE conformance_effect (id INTEGER)", "the driver's rollback"]
 )
@@ -393,6 +395,7 @@ def test_autocommit_engine_is_used_transactionally_or_rejected(direct: Engine, s
 def _ignore(event: Received[Thing]) -> None: ...
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("batch", [1, 8])
 def test_event_locked_by_a_frozen_process_delays_only_its_key(
     proxied: ProxiedDatabase, direct: Engine, batch: int, caplog: pytest.LogCaptureFixture

@@ -177,6 +177,7 @@ def assert_not_ready_until_granted(access: Access, consumer: Consumer) -> None:
     assert access.harness.notes() == ["1", "2", "3"]
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.timeout(200)
 @on("kafka-group", "nats-pull")
 def test_consumer_that_starts_without_a_permission_is_not_ready_until_it_is_granted(access: Access) -> None:

@@ -120,6 +120,7 @@ def test_each_event_keeps_its_own_transaction(service: Service, messages: list[M
     assert (len(set(transaction_ids)), set(tenants)) == (MANY, {""})
 
 
+@pytest.mark.matrix("once")
 def test_the_events_that_handlers_add_commit_with_their_own_transaction(
     service: Service, database: Engine, messages: list[Message]
 ) -> None:
@@ -138,6 +139,7 @@ def test_the_events_that_handlers_add_commit_with_their_own_transaction(
         assert sorted(connection.scalars(sql, {"ids": list_ids(messages)})) == list_ids(messages, without=NEXT)
 
 
+@pytest.mark.matrix("once")
 def test_a_locked_record_of_the_next_event_does_not_fail_the_current_one(
     service: Service, database: Engine, messages: list[Message]
 ) -> None:
@@ -169,6 +171,7 @@ def test_a_next_event_that_cannot_use_its_transaction_leaves_nothing_behind(
     assert sorted(service.harness.effects()) == list_ids(messages, without=index)
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("failure", ["rollback through the driver", "deferred constraint"])
 def test_a_failed_commit_is_not_blamed_on_the_next_event(
     service: Service, messages: list[Message], failure: str

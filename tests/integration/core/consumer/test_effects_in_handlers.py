@@ -28,6 +28,7 @@ def read_dead_letter(engine: Engine) -> Row[Any]:
         return connection.execute(text("SELECT * FROM pillarbox_inbox_parked WHERE state = 'DEAD'")).one()
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
 def test_effect_in_doubt_is_dead_lettered_and_its_replay_uses_the_recorded_resolution(database_url: str) -> None:
     engine, broker, called = consumer_engine(database_url), MemoryBroker(), list[str]()

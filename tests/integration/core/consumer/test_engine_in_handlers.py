@@ -15,6 +15,7 @@ pytestmark = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("batched", [False, True], ids=["single", "batch"])
 def test_listener_on_the_engine_class_sees_each_statement_once(service: Service, batched: bool) -> None:
     statements: list[str] = []

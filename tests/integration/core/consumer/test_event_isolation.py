@@ -18,6 +18,7 @@ from tests.support.consumer.deployments import (
 user = ContextVar[int | None]("user", default=None)
 
 
+@pytest.mark.matrix("once")
 @on_both_databases
 @on_three_brokers
 @with_both_kinds_of_workers

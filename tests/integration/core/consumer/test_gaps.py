@@ -107,7 +107,7 @@ def list_evidence(inbox: Engine) -> Mapping[str, list[str]]:
 # Recording and resolving
 
 
-@pytest.mark.matrix("each_case_and_database")
+@pytest.mark.matrix("once")
 @on("nats")
 def test_a_gap_is_logged_and_reported_until_it_is_resolved(
     broker: Any, inbox: Engine, caplog: pytest.LogCaptureFixture

@@ -45,6 +45,7 @@ def test_half_of_the_servers_connections_are_never_spare(database_url: str) -> N
         assert count_spare_connections(connection) < int(connection.exec_driver_sql(sql).scalar_one()) // 2
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize(("spare", "expected"), [(100, 15), (0, 5)])
 def test_two_consumers_share_the_added_workers_and_close_their_connections_afterwards(
     request: pytest.FixtureRequest, database_url: str, spare: int, expected: int, monkeypatch: pytest.MonkeyPatch

@@ -87,8 +87,8 @@ def test_handler_with_a_connection_gets_a_session_only_if_something_uses_one(ser
 # commit()
 
 
+@pytest.mark.matrix("once")
 @on_main_drivers
-@pytest.mark.matrix("each_case_and_database")
 def test_commits_and_later_changes_take_effect_once_after_the_handler(service: Service, database: Engine) -> None:
     topic, visible = unique("follow-ups"), list[str]()
 
@@ -424,6 +424,7 @@ def test_second_commit_fails_if_after_commit_listeners_would_miss_the_first(serv
     assert ("only the final values" in dead.error, calls, service.harness.notes()) == (True, [], [])
 
 
+@pytest.mark.matrix("once")
 @on_sync_drivers
 @pytest.mark.parametrize("step", ["commit", "savepoint"])
 def test_step_that_would_lose_collected_changes_fails_and_works_in_a_second_handler(

@@ -37,6 +37,7 @@ WAYS_TO_RECORD: dict[str, Callable[[Inbox, Session, str], object]] = {
 }
 
 
+@pytest.mark.matrix("once")
 @on_sync_drivers
 @pytest.mark.parametrize("way", WAYS_TO_RECORD)
 def test_handler_cannot_mark_its_event_as_applied_before_the_next_handler(

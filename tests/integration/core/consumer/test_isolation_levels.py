@@ -124,6 +124,7 @@ def assert_no_failures(consumer: Consumer) -> None:
 # Choosing the level
 
 
+@pytest.mark.matrix("once")
 @on_main_servers
 @pytest.mark.parametrize("level", ["READ UNCOMMITTED", "REPEATABLE READ"])
 def test_level_that_allows_lost_updates_becomes_read_committed(service: Service, database: Engine, level: str) -> None:
@@ -386,8 +387,8 @@ def move_back(database: Engine, consumer: Consumer, column: str, minutes: int) -
         return connection.execute(text(sql), {"name": consumer.name}).rowcount > 0
 
 
+@pytest.mark.matrix("once")
 @on_drivers("postgres+psycopg", "mysql+pymysql")
-@pytest.mark.matrix("each_case_and_database")
 def test_conflicts_use_attempts_after_15_minutes_of_conflicts_until_the_event_is_replayed(
     service: Service, database: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:

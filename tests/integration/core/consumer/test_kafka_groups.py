@@ -50,6 +50,7 @@ def add_recording_handler(consumer: Consumer, seen: dict[str | None, list[int]],
         seen[event.key].append(event.payload.n)
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("options", [STABLE_GROUP, NEW_PROTOCOL], ids=["classic", "new-protocol"])
 def test_rebalance_to_a_second_member_loses_duplicates_and_reorders_nothing(
     harness: ConsumerHarness, options: dict[str, object]
@@ -106,6 +107,7 @@ def test_a_new_member_continues_after_the_last_acknowledged_message(harness: Con
     assert acknowledged.isdisjoint(incoming.origin for incoming in handed_over)
 
 
+@pytest.mark.long
 def test_neither_a_retry_wait_nor_a_slow_handler_loses_the_partitions(harness: ConsumerHarness) -> None:
     """The retry delay of one consumer and the handler of the other exceed max.poll.interval.ms."""
     waiting = harness.consumer(broker_options=QUICK_GROUP, retry=RetryPolicy(base=7.5, cap=7.5, jitter=False))

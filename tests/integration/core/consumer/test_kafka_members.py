@@ -288,6 +288,7 @@ def test_frozen_broker_blocks_neither_acknowledge_nor_close(group: Group) -> Non
         group.broker.proxy.thaw()
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("new_count", [5, 60], ids=["shorter", "longer"])
 def test_recreated_topic_is_read_from_the_beginning_despite_unacknowledged_messages(
     group: Group, new_count: int, monkeypatch: pytest.MonkeyPatch

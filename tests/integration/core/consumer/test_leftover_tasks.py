@@ -40,6 +40,7 @@ def assert_each_event_needed_one_retry(service: Service, consumer: Consumer, cou
     assert (stats.applied, stats.retried, service.harness.notes()) == (count, count, ["attempt 2"] * count)
 
 
+@pytest.mark.matrix("once")
 @on_async_drivers
 @pytest.mark.parametrize("route", ["connection", "session", "session.connection()", "sync_connection", "other task"])
 def test_step_of_a_failed_gather_does_not_write_into_the_next_transaction(service: Service, route: str) -> None:

@@ -129,6 +129,7 @@ def shop(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: Any, capsy
     shop.engine.dispose()
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize(
     ("shop", "start_at", "name"),
     [("postgres_url", "earliest", "points"), ("mysql_url", "latest", "loyalty.points")],
@@ -161,6 +162,7 @@ def test_a_renamed_consumer_takes_the_unfinished_events_along(shop: Shop) -> Non
     shop.finish(6)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("moved", "before", "after"),
     [
@@ -221,6 +223,7 @@ def test_a_handler_does_not_take_along_the_parked_events_of_a_type_that_it_has_d
     assert shop.count(inbox_parked) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [[], ["--without-records"]], ids=["with records", "without records"])
 def test_the_new_consumer_can_ignore_a_type_that_its_handler_dropped_before_the_move(
     shop: Shop, options: list[str]
@@ -327,6 +330,7 @@ def test_a_move_in_two_commands_is_not_suggested_while_the_new_consumer_has_unfi
     assert "move-handlers" not in refusal.value.fix
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize(("options", "mails"), [([], 6), (["--without-records"], 10)], ids=["replaces", "repeats"])
 def test_a_consumer_that_replaces_the_old_one_or_repeats_its_events_need_not_wait_for_them(
     shop: Shop, options: list[str], mails: int
@@ -345,6 +349,7 @@ def test_a_consumer_that_replaces_the_old_one_or_repeats_its_events_need_not_wai
     assert sorted(shop.handled["mail"]) == sorted([*range(6), *range(mails - 6)])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shop", ["postgres_url"], indirect=True)
 @pytest.mark.parametrize(
     ("selection", "release"),
@@ -368,6 +373,7 @@ def test_a_database_that_is_listed_under_two_names_is_moved_once(
     shop.finish(6)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shop", ["postgres_url"], indirect=True)
 def test_a_removed_handler_does_not_fail_a_move_in_a_database_with_two_names(shop: Shop) -> None:
     shop.broken.clear()
@@ -400,6 +406,7 @@ def test_a_renamed_consumer_stays_paused(shop: Shop) -> None:
     shop.finish(6)
 
 
+@pytest.mark.long
 def test_a_move_that_one_database_refuses_changes_no_other(shop: Shop, tmp_path: Path) -> None:
     other = Shop(f"sqlite:///{tmp_path / 'other.db'}", shop.inline)
     for tenant in (shop, other):
@@ -528,6 +535,7 @@ def project(table: str, handled: dict[str, list[int]], event: Received) -> None:
     handled[table].append(event.payload)
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("kind", ["object", "partial"])
 def test_processes_may_share_a_handlers_name_if_its_settings_differ_but_a_renamed_consumer_is_refused(
     shop: Shop, kind: str

@@ -252,6 +252,7 @@ def frozen(source: nats_source.NatsSource) -> Iterator[None]:
         thread.join()
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("is_restoring", [False, True], ids=["after-restoring-the-order", "while-restoring-the-order"])
 def test_process_that_continues_after_a_freeze_skips_no_message(nats: Nats, is_restoring: bool) -> None:
     """The frozen process gets a message that another one finishes. It must not count in place of an earlier one."""

@@ -135,6 +135,7 @@ def test_the_error_with_which_the_server_ends_a_connection_is_logged(
             wait_until(lambda: "maximum subscriptions exceeded" in caplog.text, WAIT)
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("jetstream", ["domain: edge", "enabled: false"])
 def test_a_consumer_on_a_leaf_node_is_told_to_use_the_streams_domain(engine: Engine, jetstream: str) -> None:
     port = free_port()

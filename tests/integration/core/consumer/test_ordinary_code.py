@@ -62,7 +62,7 @@ def test_the_bind_of_an_async_session_has_them_too(sqlite_url, pillarbox_outbox)
     assert seen == [("sqlite", engine.url)] * 2
 
 
-@pytest.mark.matrix("each_case_and_database")
+@pytest.mark.matrix("once")
 def test_code_that_rolls_back_writes_once_in_the_session_that_PB_043_recommends(database_url):
     remedy = 'Session(session.connection(), join_transaction_mode="create_savepoint")'
     assert remedy in HandlerEndedTransactionError.fix

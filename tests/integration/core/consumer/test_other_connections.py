@@ -244,6 +244,7 @@ def test_write_in_an_anonymous_block_is_refused(service: Service) -> None:
     assert (codes, service.harness.notes()) == (["PB-064"], [])
 
 
+@pytest.mark.matrix("once")
 @on_mysql
 @on_each_mode
 @pytest.mark.parametrize("declaration", ["", "READS SQL DATA"])
@@ -299,6 +300,7 @@ def test_an_allowed_write_does_not_count_against_the_queries_around_it(service: 
     assert (service.consume(service.consumer(work)).stats.retried, service.harness.notes()) == (0, ["second"])
 
 
+@pytest.mark.matrix("once")
 @on_async_drivers
 @on_each_mode
 def test_async_connection_is_checked_by_the_server_too(service: Service, options: Any) -> None:

@@ -65,6 +65,7 @@ def send_cloudevent(broker: Any, source: str, event: CloudEvent, mode: str) -> N
         broker.send_with_headers(source, [(headers, message.body)])
 
 
+@pytest.mark.long
 def test_a_cloudevent_is_handled_once_whichever_mode_arrives_first(harness: ConsumerHarness, broker: Any) -> None:
     for n, mode in ((1, "binary"), (2, "structured"), (1, "structured"), (2, "binary")):
         attributes = {"id": "1", "source": f"/shop/{n}", "type": TYPE, "time": TIME, "partitionkey": "7"}
@@ -105,6 +106,7 @@ def parse_alarm(message: ForeignMessage) -> ParsedMessage:
     return ParsedMessage(id=alarm["alarm"], type=TYPE, key=alarm["device"], payload=alarm["data"])
 
 
+@pytest.mark.matrix("once")
 def test_a_failed_event_holds_the_key_that_the_parser_returned(harness: ConsumerHarness, broker: Any) -> None:
     consumer, failing = harness.consumer(), {0}
     consumer.message_parser(parse_alarm)
@@ -136,6 +138,7 @@ def test_a_replay_gets_its_payload_from_the_corrected_parser(harness: ConsumerHa
     assert harness.notes() == ["5"]
 
 
+@pytest.mark.matrix("once")
 @on_rabbitmq
 @pytest.mark.parametrize("database", ["postgres", "mysql", "sqlite"], indirect=True)
 def test_malformed_messages_are_replayed_once_and_in_order_after_a_parser_is_added(

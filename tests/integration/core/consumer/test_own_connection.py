@@ -72,6 +72,7 @@ def test_an_option_that_only_asyncpg_supports_is_refused(
     assert_refused(consumer, ConfigError, remedy)
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("has_second_inbox", [False, True])
 def test_a_search_path_from_a_listener_is_refused_until_it_is_in_connect_args(
     harness: ConsumerHarness, database_url: str, has_second_inbox: bool

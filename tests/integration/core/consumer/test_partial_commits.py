@@ -71,7 +71,7 @@ def leave_unfinished(database: Engine, consumer: str, event_id: str) -> None:
         connection.execute(sql, {"consumer": consumer, "id": event_id})
 
 
-@pytest.mark.matrix("each_case_and_database")
+@pytest.mark.matrix("once")
 def test_partial_commit_becomes_a_dead_letter_that_a_replay_runs_again(service: Service) -> None:
     harness = service.harness
     consumer = service.consume(service.consumer(fail_once(), database=service.engine, on_error={Exception: "drop"}))
@@ -173,6 +173,7 @@ deliver(runtime_of(consumer), [make_message("things", event_id=event_id)])
 """
 
 
+@pytest.mark.matrix("once")
 @on_each_dialect
 def test_partial_commit_is_detected_after_the_process_was_killed(service: Service, database: Engine) -> None:
     harness = service.harness

@@ -27,6 +27,7 @@ def under_test(request: pytest.FixtureRequest) -> Iterator[Rabbit | Nats]:
         yield under_test
 
 
+@pytest.mark.matrix("once")
 def test_prefetch_follows_the_batch_size(under_test: Rabbit | Nats, postgres_url: str) -> None:
     engine = consumer_engine(postgres_url)
     install(engine, ["inbox"])

@@ -73,6 +73,7 @@ def test_a_lease_has_one_owner_until_it_is_released_or_expires(database_url: str
         wait_until(lambda: acquire(second, "a", "b") == {"a", "b"})
 
 
+@pytest.mark.long
 def test_replicas_on_a_declared_queue_need_no_lease(rabbit: Rabbit, engine: Engine) -> None:
     harness = ConsumerHarness(rabbit, engine)
     first, second = (harness.recording_consumer("stock", sources=["orders"]) for _ in range(2))
@@ -144,6 +145,7 @@ def test_a_refused_consumer_does_not_become_the_owner_of_a_standard_sqs_queue(sq
             wait_until(lambda: running.stats.applied == 1)
 
 
+@pytest.mark.long
 def test_a_consumer_waits_for_another_client_of_its_queue(rabbit: Rabbit, engine: Engine) -> None:
     harness, other = ConsumerHarness(rabbit, engine), rabbit.connection.channel()
     other.basic_qos(prefetch_count=1)
@@ -237,6 +239,7 @@ def test_an_expired_lease_does_not_end_the_wait_for_another_client(rabbit: Rabbi
     assert harness.notes() == ["1", "2"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("setting", "text"), [("max_length", "drops its oldest"), ("message_ttl", "after 9000 ms")])
 def test_a_policy_that_discards_events_is_reported(
     rabbit: Rabbit, engine: Engine, caplog: pytest.LogCaptureFixture, setting: str, text: str

@@ -9,6 +9,7 @@ from itertools import pairwise
 from pathlib import Path
 
 import pika
+import pytest
 
 from pillarbox import Consumer, Received
 from pillarbox.db.connections.consumer_engine import consumer_engine
@@ -20,6 +21,7 @@ from tests.support.servers.rabbitmq_management import without_limit_check
 KEYS, EVENTS = 5, 200
 
 
+@pytest.mark.matrix("once")
 def test_the_successor_of_a_stopped_consumer_keeps_the_order_of_each_key(
     each_rabbitmq_url: str, tmp_path: Path
 ) -> None:

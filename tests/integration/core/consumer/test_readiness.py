@@ -81,6 +81,7 @@ def test_not_ready_while_kafka_is_unavailable(sqlite_url: str, proxied_kafka: Ka
     assert_not_ready_during_outage(proxied_kafka.proxy, sqlite_url, proxied_kafka.url, proxied_kafka.topic(unique("t")))
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("handler_timeout", [None, 0.1])
 def test_hanging_transaction_shows_as_lag_and_fails_the_liveness_check_only_after_its_timeout(
     sqlite_url: str, handler_timeout: float | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

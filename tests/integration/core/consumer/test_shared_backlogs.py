@@ -51,6 +51,7 @@ def start(consumer: Consumer, **changes: Any) -> RunningConsumer:
     )
 
 
+@pytest.mark.long
 @pytest.mark.kafka
 @pytest.mark.parametrize("harness", ["kafka"], indirect=True)
 def test_backlog_of_one_topic_does_not_stop_the_process_with_another_topic(
@@ -93,6 +94,7 @@ def test_backlog_of_one_topic_does_not_stop_the_process_with_another_topic(
             imports_may_end.set()
 
 
+@pytest.mark.long
 def test_six_busy_shared_keys_do_not_stop_a_process_with_15_workers_and_5_transactions(
     harness: ConsumerHarness,
 ) -> None:

@@ -28,6 +28,7 @@ def harness(database_url: str) -> Iterator[ConsumerHarness]:
     engine.dispose()
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("database_name", MAIN_DATABASES, indirect=True)
 @pytest.mark.parametrize("blocking", [0, 3], ids=["a new event", "a later event of a claim"])
 def test_a_handler_that_outlasts_the_shutdown_keeps_its_key_for_a_lease(

@@ -109,6 +109,7 @@ def test_one_failed_ping_replaces_all_free_connections(
         assert [each.connection.closed for each in opened] == [True, True, True, False]
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize(
     ("direct", "step"), [("postgres", "statement"), ("postgres", "commit"), ("mysql", "statement")], indirect=["direct"]
 )

@@ -11,6 +11,7 @@ from pillarbox import Consumer, Event, Outbox, Received, relay_for
 from tests.support.cli.shop import Shop, parked_event
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("kind", ["transaction", "no transaction", "batch"])
 def test_each_handled_event_is_logged_with_its_duration_but_without_its_payload_or_key(
     sqlite_url: str, caplog: pytest.LogCaptureFixture, kind: str

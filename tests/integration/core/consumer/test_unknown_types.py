@@ -154,6 +154,7 @@ def test_a_release_that_does_not_import_a_handler_keeps_its_new_events_and_its_r
         wait_until(lambda: sorted(harness.notes()) == ["1", "2"])
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("listed_by", ["class", "name", "pattern", "policy"])
 def test_a_restart_with_ignore_discards_the_waiting_events_and_releases_their_keys(
     harness: ConsumerHarness, paid: str, listed_by: str
@@ -174,6 +175,7 @@ def test_a_type_waits_if_only_other_types_are_ignored(harness: ConsumerHarness, 
     assert consume(harness, harness.message(1, event_type=paid), ignore=["invoice.*", paid[:-1]]) == ["RETRY"]
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize(
     ("is_listed_exactly", "is_recent", "states"),
     [(True, True, ["HELD", "RETRY"]), (False, False, ["HELD", "RETRY"]), (True, False, [])],
@@ -193,6 +195,7 @@ def test_a_type_that_was_handled_is_dropped_only_if_it_is_listed_exactly_and_no_
         assert runtime_of(consumer).unknown_types.can_finish(connection, paid, [harness.source]) == (not states)
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize(("fix", "notes"), [("handler", ["1", "2", "3", "4"]), ("ignore", ["2", "4"])])
 def test_a_replay_after_a_late_fix_keeps_the_order_of_the_key(
     harness: ConsumerHarness, paid: str, fix: str, notes: list[str]

@@ -65,6 +65,7 @@ def latin1(request: pytest.FixtureRequest, postgres_url: str) -> Iterator[Engine
     admin.dispose()
 
 
+@pytest.mark.matrix("once")
 def test_error_that_the_database_cannot_encode_is_stored_with_escapes(
     latin1: Engine, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -95,6 +95,7 @@ def test_stop_uses_the_shutdown_timeout_to_store_the_last_result(
     assert WARNING not in caplog.text
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("fault", ["freeze", "refuse"])
 def test_stop_warns_if_it_cannot_store_the_last_result(
     harness: ConsumerHarness, database_url: str, is_async: bool, fault: str, caplog: pytest.LogCaptureFixture

@@ -52,6 +52,7 @@ def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
         yield engine
 
 
+@pytest.mark.matrix("once")
 def test_distinct_events_are_each_applied_once(broker: Any, database: Engine) -> None:
     uuid = b"0198a2f0-0000-7000-8000-000000000000"
     ids = [b"m\xe4ller", b"m\xfcller", "m\ufffdller".encode(), b"x" * 200, b"x" * 200 + b"y", b"a", b"a\0", b"1001"]
@@ -79,6 +80,7 @@ def random_headers(rng: random.Random, broker: Any) -> Headers:
     return {name: rng.choice(values) for name in rng.sample(names, rng.randrange(1, 5))}
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize(("seed", "count"), [(1, 40), pytest.param(2, 600, marks=pytest.mark.long)])
 def test_random_headers_do_not_block_the_consumer(broker: Any, database: Engine, seed: int, count: int) -> None:
     rng = random.Random(seed)

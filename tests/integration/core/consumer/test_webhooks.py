@@ -76,6 +76,7 @@ def column(engine: Engine, sql: str) -> list[Any]:
 # Consumers
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize(
     ("database_name", "broker"), [("sqlite", "database"), ("postgres", "kafka")], indirect=["database_name"]
 )
@@ -112,6 +113,7 @@ def test_an_endpoint_that_hangs_delays_no_other_and_each_gets_its_types_in_order
     assert len({request.headers["webhook-id"] for request in server.requests["up"] if request.data == 0}) == 1
 
 
+@pytest.mark.long
 def test_a_type_that_a_rolling_deployment_adds_reaches_the_endpoint(database_url: str, server: WebhookServer) -> None:
     install(engine := create_engine(database_url), ["outbox", "inbox"])
     old, new = (Pillarbox(engine, broker="database").consumer("partner", sources=["partner"]) for _ in range(2))

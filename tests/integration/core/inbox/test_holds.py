@@ -17,7 +17,7 @@ def harness(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
         yield ConsumerHarness(InMemory(), engine)
 
 
-@pytest.mark.matrix("each_case_and_database")
+@pytest.mark.matrix("once")
 def test_a_hold_stops_a_new_event_and_a_new_batch(harness: ConsumerHarness) -> None:
     for numbers in ([0], [1], [2, 3]):  # Each new consumer can learn of the hold only from the database.
         consumer = failing_consumer(

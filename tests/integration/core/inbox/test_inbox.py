@@ -125,16 +125,16 @@ def test_second_transaction_waits_for_the_outcome_of_the_first(engine: Engine, c
         assert future.result(20) is not commits
 
 
+@pytest.mark.matrix("once")
 @on_drivers(*SERVERS)
-@pytest.mark.matrix("each_case_and_database")
 def test_concurrent_inserts_of_adjacent_records_do_not_deadlock(engine: Engine) -> None:
     """The inbox inserts without reading first, so it takes no gap locks that could cause a deadlock."""
     assert_concurrent_inserts_apply_once(engine, "READ COMMITTED")
 
 
 # PostgreSQL raises a serialization failure (40001) at this level.
+@pytest.mark.matrix("once")
 @on_drivers(*(name for name in SERVERS if not name.startswith("postgres")))
-@pytest.mark.matrix("each_case_and_database")
 def test_concurrent_inserts_do_not_deadlock_under_repeatable_read(engine: Engine) -> None:
     """REPEATABLE READ is the default isolation level of MySQL."""
     assert_concurrent_inserts_apply_once(engine, "REPEATABLE READ")

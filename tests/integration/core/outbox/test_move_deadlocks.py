@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.services, pytest.mark.matrix("each_case_and_database")
 THREADS = 6
 
 
+@pytest.mark.matrix("once")
 @on_drivers("postgres-psycopg", "mysql-pymysql", "mysql57-pymysql", "mariadb-pymysql")
 @pytest.mark.parametrize(
     ("keys", "events_per_key", "rounds"), [(1, 3, 30), (2, 1, 30), (3, 80, 3)], ids=["one-key", "two-keys", "large"]

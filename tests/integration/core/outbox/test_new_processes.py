@@ -31,11 +31,13 @@ def run(scenario: Callable[[str, str], None], engine: Engine, url: URL | None = 
     return count_orders(engine, name), count_events(engine, name)
 
 
+@pytest.mark.matrix("once")
 @on_servers
 def test_a_child_gets_its_own_connection_and_the_parent_keeps_the_old_one(engine: Engine) -> None:
     assert run(new_process.fork_with_an_idle_connection, engine) == (3, 3)
 
 
+@pytest.mark.long
 @on_main_servers
 def test_a_child_gets_its_own_connection_if_the_fork_skips_pythons_hooks(engine: Engine) -> None:
     assert run(new_process.fork_without_hooks, engine) == (3, 3)
@@ -47,11 +49,13 @@ def test_an_async_child_gets_its_own_connection(async_engine: AsyncEngine, reade
     assert run(new_process.fork_with_an_async_engine, reader, async_engine.url) == (3, 3)
 
 
+@pytest.mark.matrix("once")
 @on_servers
 def test_nobody_can_commit_a_refused_transaction_and_the_child_can_try_again(engine: Engine) -> None:
     assert run(new_process.fork_inside_a_transaction, engine) == (1, 1)
 
 
+@pytest.mark.long
 @on_drivers("postgres-psycopg")
 @pytest.mark.parametrize(
     "scenario", [new_process.fork_after_an_add, new_process.fork_with_a_connection_from_before_the_import]
@@ -62,6 +66,7 @@ def test_a_child_is_refused_whatever_its_parent_has_done_with_the_connection(
     assert run(scenario, engine) == (0, 0)
 
 
+@pytest.mark.long
 @on_main_servers
 def test_nobody_can_commit_a_refused_transaction_of_a_plain_driver(engine: Engine) -> None:
     assert run(new_process.fork_inside_a_plain_transaction, engine) == (0, 0)
@@ -77,6 +82,7 @@ def test_a_child_that_is_refused_leaves_its_parents_sqlite_transaction_intact(en
     run(new_process.fork_inside_an_sqlite_transaction, engine)
 
 
+@pytest.mark.long
 @on_main_servers
 def test_the_first_add_does_not_fail_requests_that_are_calling_listeners(engine: Engine) -> None:
     assert run(new_process.add_while_a_request_is_in_a_listener, engine) == (1, 1)

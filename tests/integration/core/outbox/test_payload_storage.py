@@ -80,6 +80,7 @@ def stored_rows(connection: Connection, ids: list[str]) -> list[Any]:
     return list(result.all())
 
 
+@pytest.mark.matrix("once")
 @settings(max_examples=20, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(events=st.lists(any_event, min_size=1, max_size=4))
 def test_any_event_is_stored_as_it_was_encoded(engine: Engine, events: list[Event[Any]]) -> None:

@@ -296,6 +296,7 @@ def test_a_duplicate_event_id_is_explained(client: Client) -> None:
 # The connection's configuration
 
 
+@pytest.mark.matrix("once")
 def test_every_feature_works_with_custom_rows_cursors_and_codecs(
     connect: Connect, database: Engine, driver: str
 ) -> None:
@@ -500,6 +501,7 @@ runpy.run_path("recipe.py", run_name="recipe")
 """
 
 
+@pytest.mark.matrix("once")
 @only(PSYCOPG[0])
 @pytest.mark.parametrize(("name", "table"), [("psycopg", "orders"), ("peewee", '"order"'), ("tortoise", '"order"')])
 def test_a_recipe_commits_or_rolls_back_both_rows(name: str, table: str, database: Engine, tmp_path: Path) -> None:

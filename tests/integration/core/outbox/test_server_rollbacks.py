@@ -167,6 +167,7 @@ def test_a_handler_that_catches_a_lock_timeout_commits_everything_or_nothing(
     assert conflict.count(name) == conflict.expected_counts
 
 
+@pytest.mark.matrix("once")
 def test_django_commits_an_event_only_with_its_order_after_a_caught_lock_timeout(
     conflict: Conflict, tmp_path: Path
 ) -> None:

@@ -109,7 +109,7 @@ def test_relay_waits_for_rows_locked_by_another_session(harness: RelayHarness, b
     run_with_fault(harness, broker, lock)
 
 
-@pytest.mark.matrix("each_case_and_database")
+@pytest.mark.matrix("once")
 def test_deadlocks_with_another_session_are_retried(harness: RelayHarness, broker: MemoryPublisher) -> None:
     """The other session locks the ready rows before the partitions, which is the opposite of the relay's order."""
 
@@ -201,6 +201,7 @@ ACCOUNT_FAULTS = {
 }
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("fault", ACCOUNT_FAULTS)
 def test_relay_waits_while_its_account_is_locked_or_out_of_connections(
     harness: RelayHarness, broker: MemoryPublisher, database_name: str, fault: str

@@ -110,6 +110,7 @@ def nats_without_the_stream(request: pytest.FixtureRequest) -> Iterator[FaultyDe
         )
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
 @pytest.mark.parametrize(
     "broken",
@@ -200,6 +201,7 @@ def test_cause_does_not_depend_on_a_routing_key_that_the_error_quotes(harness: R
     assert [finding.cause for finding in findings if finding.subject == "amq.topic"] == ["destination-missing"]
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
 @pytest.mark.parametrize("fixture", ["rabbitmq_url", "redis_url"])
 def test_rejected_broker_password_is_reported_as_access_denied(

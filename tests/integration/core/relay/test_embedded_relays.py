@@ -67,7 +67,7 @@ def count_connections(harness: RelayHarness) -> int:
         return len(list_other_sessions(connection))
 
 
-@pytest.mark.matrix("each_case_and_database")
+@pytest.mark.matrix("once")
 def test_each_standby_is_ready_and_keeps_one_connection(harness: RelayHarness, start: Start) -> None:
     active, *standbys = [start() for _ in range(6)]
     wait_until(active.owns_everything)
@@ -102,7 +102,7 @@ def test_embedded_relays_give_way_while_a_standalone_relay_runs(
     assert len(broker.arrived) == harness.sent(), "a handover caused duplicates"
 
 
-@pytest.mark.matrix("once")
+@pytest.mark.long
 def test_a_standby_replaces_a_relay_that_alone_cannot_reach_the_broker(
     harness: RelayHarness, start: Start, form: OutboxForm
 ) -> None:
@@ -115,6 +115,7 @@ def test_a_standby_replaces_a_relay_that_alone_cannot_reach_the_broker(
     assert first.relay.health().ready
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
 def test_relays_do_not_take_turns_while_none_reaches_the_broker_of_a_task(harness: RelayHarness, start: Start) -> None:
     """The second relay publishes events, but that must not count as evidence that it can replace the first one."""
@@ -134,9 +135,9 @@ def test_relays_do_not_take_turns_while_none_reaches_the_broker_of_a_task(harnes
         assert [worker.relay.stats.acquired for worker in workers] == [PARTITIONS, PARTITIONS // 2]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
 @pytest.mark.parametrize("cut_off_hosts", ["aaa", pytest.param("aabb", marks=pytest.mark.long)])
-@pytest.mark.matrix("once")
 def test_a_host_that_reaches_the_broker_takes_over_from_hosts_that_do_not(
     harness: RelayHarness, start: Start, cut_off_hosts: str, form: OutboxForm
 ) -> None:

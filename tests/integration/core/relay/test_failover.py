@@ -82,6 +82,7 @@ def cluster(database_name: str, database_url: str) -> Iterator[Cluster]:
         yield Cluster(proxy, proxy.through(old.render_as_string(hide_password=False)), *engines)
 
 
+@pytest.mark.matrix("once")
 def test_relay_and_application_find_the_new_primary_although_the_old_one_still_responds(cluster: Cluster) -> None:
     install(cluster.old)
     engine = create_engine(cluster.url, pool_size=5)

@@ -55,7 +55,7 @@ def count_parked(engine: Engine, state: str) -> int:
         )
 
 
-@pytest.mark.matrix("each_case_and_database")
+@pytest.mark.matrix("once")
 def test_invalid_rows_become_dead_letters_that_hold_only_their_keys(
     engine: Engine, database_url: str, broker: MemoryPublisher
 ) -> None:

@@ -82,6 +82,7 @@ def test_events_that_together_exceed_the_memory_limit_are_published_and_consumed
     engine.dispose()
 
 
+@pytest.mark.matrix("once")
 def test_rabbitmq_consumer_buffers_no_more_than_its_prefetch_limit(each_rabbitmq_url: str) -> None:
     """The broker offers 40 MB at once. The consumer leaves the excess unread on the socket."""
     queues = ["films", "songs", "books", "others"]

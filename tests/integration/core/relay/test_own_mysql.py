@@ -187,6 +187,7 @@ def test_autocommit_is_detected_correctly_when_it_is_globally_disabled(server: O
         pillarbox_engine.dispose()
 
 
+@pytest.mark.long
 def test_relay_waits_while_the_disk_is_full(server: OwnMySQL, harness: RelayHarness, broker: MemoryPublisher) -> None:
     """A settlement fails with error 1114 because there is no space for receipts, while writers continue."""
     space = server.small_tablespace()
@@ -263,6 +264,7 @@ def test_emoji_in_another_statement_is_no_outage_and_stops_the_watermark(harness
     engine.dispose()
 
 
+@pytest.mark.long
 def test_emoji_in_another_statement_leaves_status_healthy(
     harness: RelayHarness, broker: MemoryPublisher, inline: Inline, caplog: pytest.LogCaptureFixture
 ) -> None:

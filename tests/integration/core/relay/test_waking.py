@@ -100,8 +100,8 @@ def add_with_plain_sql(connection: Connection) -> None:
     connection.execute(text(f"INSERT INTO {ready} SELECT 0, MAX(id), 0, 0 FROM pillarbox_event"))
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("database_name", ["sqlite", "postgres", "mysql", *OLD_SERVERS], indirect=True)
-@pytest.mark.matrix("each_case_and_database")
 def test_an_event_wakes_a_relay_with_default_settings(
     database_url: str, engine: Engine, broker: MemoryPublisher, sleeper: Sleeper, caplog: pytest.LogCaptureFixture
 ) -> None:

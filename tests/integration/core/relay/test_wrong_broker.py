@@ -172,6 +172,7 @@ def test_rabbitmq_is_recognized_behind_a_proxy_but_not_with_another_virtual_host
     assert "heartbeat" not in stored
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("is_same_broker", [True, False])
 def test_a_broker_that_is_unreachable_at_start_up_is_checked_before_the_first_publish(
     harness: OutboxHarness, rabbitmq_url: str, rabbitmq4_url: str, is_same_broker: bool

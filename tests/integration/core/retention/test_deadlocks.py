@@ -33,8 +33,8 @@ pytestmark = [pytest.mark.services, pytest.mark.matrix("each_case_and_database")
 each_server = pytest.mark.parametrize("shared_outbox", ["mysql", "mysql57", "mariadb", "postgres"], indirect=True)
 
 
+@pytest.mark.matrix("once")
 @each_server
-@pytest.mark.matrix("each_case_on_mysql_and_postgres")
 def test_relays_and_pruners_cause_no_deadlocks(outbox: SqlOutbox) -> None:
     run_workload(outbox, seconds=4.0)
 

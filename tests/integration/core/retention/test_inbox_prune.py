@@ -97,6 +97,7 @@ def test_uncommitted_records_between_old_ones_do_not_block_the_pruner(engine: En
     assert [event_id for _, event_id in remaining_records(engine)] == ["e-20-new", "e-21-new"]
 
 
+@pytest.mark.matrix("once")
 def test_completed_external_effects_are_pruned_with_the_inbox_records(engine: Engine) -> None:
     effects = Effects("billing", engine)
     for number in range(5):

@@ -177,7 +177,7 @@ def test_a_consumer_that_has_not_connected_yet_does_not_seem_to_have_caught_up(s
     assert shop.prune(PILLARBOX_BROKER="database") == 0
 
 
-@pytest.mark.matrix("each_case_and_database")
+@pytest.mark.matrix("once")
 def test_a_stopped_consumer_delays_only_the_events_of_its_destinations(shop: Shop) -> None:
     other = shop.harness.under_test.new_source()
     shop.publish(1)
@@ -193,7 +193,7 @@ def test_a_stopped_consumer_delays_only_the_events_of_its_destinations(shop: Sho
     assert shop.list_growth_findings() == [f"Pruning waits for consumer {shop.name!r}"]
 
 
-@pytest.mark.matrix("once")
+@pytest.mark.long
 @pytest.mark.usefixtures("aws_credentials")
 def test_a_topic_waits_for_a_consumer_with_an_sqs_url_although_the_broker_cannot_be_read(shop: Shop) -> None:
     with own_server(Moto) as server, closing(Sns(server.url)) as sns:
@@ -225,7 +225,7 @@ def test_the_expired_messages_of_a_paused_consumer_in_another_database_are_no_pr
             assert shop.prune() == 0
 
 
-@pytest.mark.matrix("once")
+@pytest.mark.long
 def test_a_relay_does_not_examine_a_stopped_consumers_events_in_each_run(shop: Shop, monkeypatch) -> None:
     monkeypatch.setattr(background, "MAX_RESCANNED_EVENTS", 10)
     stop_consumer_for_eight_days(shop)
@@ -245,6 +245,7 @@ def test_a_relay_does_not_examine_a_stopped_consumers_events_in_each_run(shop: S
     assert stats.pruned == 24
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("broker", ["redis", "kafka", "rabbitmq", "nats"], indirect=True)
 def test_a_temporary_consumer_in_another_database_delays_nothing_once_it_has_stopped(remote_shop: Shop) -> None:
     shop = remote_shop
@@ -255,7 +256,7 @@ def test_a_temporary_consumer_in_another_database_delays_nothing_once_it_has_sto
     assert shop.prune() == (21 if is_named else 0)
 
 
-@pytest.mark.matrix("each_case_and_database")
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "left"), [("cache", (4, 3)), ("temporary:cache", (1, 0))])
 def test_the_database_broker_keeps_nothing_for_a_temporary_consumer(shop: Shop, name: str, left) -> None:
     def publish(count: int) -> None:
@@ -278,6 +279,7 @@ def test_the_database_broker_keeps_nothing_for_a_temporary_consumer(shop: Shop, 
     assert shop.count("pillarbox_inbox_consumer") == (2 if name == "cache" else 1)
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("is_pillarbox", [True, False])
 def test_only_a_pillarbox_consumer_is_remembered_after_its_group_has_vanished(remote_shop: Shop, is_pillarbox) -> None:
     shop = remote_shop
@@ -296,6 +298,7 @@ def test_only_a_pillarbox_consumer_is_remembered_after_its_group_has_vanished(re
     assert shop.prune() == (0 if is_pillarbox else 21)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("broker", ["redis", "kafka", "nats"], indirect=True)
 def test_a_broker_shows_that_a_stopped_consumer_has_read_and_is_pillarboxs(remote_shop: Shop) -> None:
     shop = remote_shop
@@ -318,6 +321,7 @@ def test_pruning_does_not_wait_for_a_consumer_that_has_had_the_events(shop: Shop
     assert (shop.prune(), shop.list_growth_findings()) == (20, [])
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("cause", ["consumer-missed-events", "broker-changed"])
 def test_pruning_waits_until_a_loss_in_the_broker_is_resolved(shop: Shop, cause: str) -> None:
     shop.publish(21)
@@ -335,6 +339,7 @@ def test_pruning_waits_until_a_loss_in_the_broker_is_resolved(shop: Shop, cause:
     assert shop.prune() == 20
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("broker", ["redis", "kafka", "rabbitmq", "nats"], indirect=True)
 def test_pruning_waits_for_a_consumer_in_another_database_until_it_is_retired(remote_shop: Shop) -> None:
     shop = remote_shop
@@ -392,7 +397,7 @@ def log_in_as_relay(shop: Shop, *, may_read_inbox: bool) -> Iterator[str]:
             connection.exec_driver_sql(f"DROP USER {user}")
 
 
-@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("may_read_inbox", [True, False])
 def test_the_privileges_of_a_relay_are_enough_to_wait_and_to_prune(shop: Shop, may_read_inbox: bool) -> None:
     if shop.engine.name == "sqlite":
@@ -407,6 +412,7 @@ def test_the_privileges_of_a_relay_are_enough_to_wait_and_to_prune(shop: Shop, m
         assert shop.prune(PILLARBOX_DATABASE=url) == 21
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("is_configured", [True, False], ids=["unreachable", "not-configured"])
 def test_a_pruner_that_can_see_no_consumer_waits_until_it_can(remote_shop: Shop, is_configured: bool) -> None:
     shop = remote_shop

@@ -68,6 +68,7 @@ def test_status_uses_the_retention_period_of_the_relay(outbox: SqlOutbox) -> Non
     assert statuses(outbox).count("SENT") == 3
 
 
+@pytest.mark.long
 def test_an_embedded_relay_keeps_and_archives_events_as_the_environment_says(
     outbox: SqlOutbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -96,6 +97,7 @@ def test_the_message_of_an_archive_error_is_not_stored(outbox: SqlOutbox, monkey
     assert "ann@example.org" not in str(error)
 
 
+@pytest.mark.long
 @pytest.mark.services
 @pytest.mark.parametrize("shared_outbox", ["postgres"], indirect=True)
 def test_a_relay_without_the_privilege_reports_it_and_keeps_publishing(outbox: SqlOutbox) -> None:

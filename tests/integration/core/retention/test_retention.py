@@ -59,9 +59,9 @@ def prune(engine: Engine, settings: RetentionConfig) -> Pruner:
     return pruner
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("keep_dead", [None, 30], ids=["keep-dead-letters", "prune-dead-letters-after-30-days"])
-@pytest.mark.matrix("each_case_and_database")
 def test_only_finished_events_past_their_retention_are_pruned(
     outbox: SqlOutbox, engine: Engine, seed: int, keep_dead: int | None
 ) -> None:
@@ -139,8 +139,8 @@ def test_dead_letter_is_kept_while_events_are_held_behind_it(outbox: SqlOutbox, 
     assert (event_ids(outbox), mode) == (expected, "dead" if waiting != "nothing" else "drain")
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("seed", range(2))
-@pytest.mark.matrix("each_case")
 def test_dry_run_predicts_the_result_and_changes_nothing(outbox: SqlOutbox, engine: Engine, seed: int) -> None:
     insert_events(outbox, [*random_events(100, seed), EventSpec(["SENT"], [1])])
     retention = RetentionConfig(keep=7 * DAY, keep_dead=30 * DAY, batch=10)
@@ -153,6 +153,7 @@ def test_dry_run_predicts_the_result_and_changes_nothing(outbox: SqlOutbox, engi
     assert {"DEAD", "PENDING", "RETRY"} <= set(prediction.states)
 
 
+@pytest.mark.matrix("once")
 def test_archive_table_receives_every_pruned_event_with_its_deliveries(outbox: SqlOutbox, engine: Engine) -> None:
     specs = [*random_events(100, 5), EventSpec(["SENT"], [1])]
     insert_events(outbox, specs)
@@ -329,6 +330,7 @@ def test_replay_records_are_pruned_with_their_event(outbox: SqlOutbox, engine: E
     assert [row[1] for row in snapshot_tables(outbox)["pillarbox_repair"]] == [specs[1].number]
 
 
+@pytest.mark.long
 def test_pruner_does_not_scan_recent_events(outbox: SqlOutbox, engine: Engine) -> None:
     """Events misdated by a wrong clock do not stop the scan early."""
     specs = [EventSpec(["SENT"], [60]) for _ in range(300)]

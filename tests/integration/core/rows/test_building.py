@@ -82,7 +82,7 @@ def test_a_state_that_other_code_has_published_between_two_builds_is_replaced(
     assert len(catalog.events()) == events
 
 
-@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+@pytest.mark.matrix("once")
 @on_databases(*SERVERS)
 def test_an_open_transaction_neither_blocks_the_builder_nor_is_missed(catalog: Catalog) -> None:
     insert_products(catalog, range(10, 610), brand_id=1)
@@ -96,7 +96,7 @@ def test_an_open_transaction_neither_blocks_the_builder_nor_is_missed(catalog: C
     catalog.assert_exact()
 
 
-@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+@pytest.mark.matrix("once")
 def test_a_live_change_goes_before_the_many_rows_of_a_related_change(catalog: Catalog) -> None:
     insert_products(catalog, range(10, 610), brand_id=1)
     catalog.assert_exact()
@@ -134,7 +134,7 @@ def test_a_failing_row_delays_no_other_and_is_retried(create_catalog: Callable[.
     assert not catalog.builder.find_priorities()
 
 
-@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+@pytest.mark.matrix("once")
 def test_a_row_that_keeps_failing_has_one_marker_and_each_failure_gets_its_turn(catalog: Catalog) -> None:
     insert_products(catalog, range(10, 260), name="invalid")
     for _ in range(2):
@@ -226,6 +226,7 @@ def test_rows_that_a_filter_of_all_sessions_hides_are_not_deleted(catalog: Catal
     catalog.assert_exact()
 
 
+@pytest.mark.matrix("once")
 @on_databases("postgres")
 @pytest.mark.parametrize("table", ["products", "tags"])
 def test_rows_that_row_level_security_hides_are_not_deleted(catalog: Catalog, table: str) -> None:

@@ -146,8 +146,8 @@ BOTH_PARTS = ["pillarbox_event", "pillarbox_inbox_event"]
 OUTBOX = ["pillarbox_event", "pillarbox_ready", "pillarbox_receipt"]
 
 
+@pytest.mark.matrix("once")
 @on_databases("postgres", "mysql")
-@pytest.mark.matrix("each_case_on_mysql_and_postgres")
 def test_the_waits_for_several_tables_do_not_add_up(
     engine: Engine, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

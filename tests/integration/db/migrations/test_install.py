@@ -191,6 +191,7 @@ def test_frequently_updated_tables_on_postgresql_have_tuned_storage_options(
     assert expected <= set(options)
 
 
+@pytest.mark.matrix("once")
 def test_install_restores_emptied_metadata_tables_without_losing_events(engine: Engine) -> None:
     """Test suites often empty every table. Empty revision tables must not make ``install`` treat the outbox as new."""
     install(engine)

@@ -29,6 +29,7 @@ def start_consumer(url: str) -> None:
         pass
 
 
+@pytest.mark.long
 @on_databases("sqlite", "postgres", "mysql")
 @pytest.mark.parametrize("missing", DAMAGE)
 def test_the_commands_name_what_is_missing_until_the_remedy_is_followed(

@@ -41,6 +41,7 @@ def create_consumer(url: str, broker: str = "database") -> Consumer:
     return consumer
 
 
+@pytest.mark.matrix("once")
 @on_databases("sqlite", "postgres", "mysql")
 def test_add_works_on_older_tables_while_relays_and_consumers_wait_for_the_migration(
     database_url: str, upgrade_code: Upgrade, caplog: pytest.LogCaptureFixture
@@ -121,6 +122,7 @@ def test_a_command_that_cannot_wait_exits_with_the_code_for_tables(
     assert OUTDATED in " ".join((result.out + result.err).split())
 
 
+@pytest.mark.matrix("once")
 @on_databases("postgres", "mysql")
 @pytest.mark.parametrize(("parts", "prefix"), [(PARTS, "shop_"), (("inbox",), "")], ids=["both", "inbox"])
 def test_status_reports_older_tables_until_its_commands_are_run(

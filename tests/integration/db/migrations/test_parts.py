@@ -46,10 +46,10 @@ def autogenerate(engine: Engine, **options: Any) -> None:
         exec(f"if True:\n    {upgrade}", {"op": Operations(context)})
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("create", [call_install, create_all, autogenerate])
 @pytest.mark.parametrize("part", SIZES)
 @pytest.mark.parametrize("database_name", ["sqlite", "postgres", "mysql"], indirect=True)
-@pytest.mark.matrix("each_case")
 def test_one_part_is_installed_and_the_other_can_follow(
     database_url: str, part: Part, create: Callable[..., None]
 ) -> None:

@@ -103,7 +103,7 @@ def test_each_django_migration_installs_its_own_revision() -> None:
     assert [path.stem for path in paths[:2]] == ["0001_initial", "0002_revision_2"], "Django records these names"
 
 
-@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("revision", CHECKSUMS)
 def test_an_upgrade_from_each_revision_gives_the_declared_tables(
     engine: Engine, database_url: str, revision: int

@@ -87,7 +87,7 @@ def test_install_gives_each_format_the_current_tables_with_all_its_rows(
     check_is_migrated(engine, rows)
 
 
-@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("name", [OLDEST, "revision-1g"])
 def test_the_printed_sql_migrates_a_format_that_it_cannot_see(engine: Engine, database_url: str, name: str) -> None:
     load_sample(database_url, name)
@@ -96,6 +96,7 @@ def test_the_printed_sql_migrates_a_format_that_it_cannot_see(engine: Engine, da
     check_is_migrated(engine, rows)
 
 
+@pytest.mark.matrix("once")
 @on_databases("sqlite", "postgres", "mysql")
 @pytest.mark.parametrize("tool", ["alembic", "django"])
 def test_a_migration_tool_converts_the_oldest_format(
@@ -122,6 +123,7 @@ class Killed(Exception):
     pass
 
 
+@pytest.mark.matrix("once")
 @on_databases("sqlite", *SERVERS)
 def test_a_conversion_that_stops_before_any_statement_is_completed_by_the_next_one(
     engine: Engine, database_url: str
@@ -165,6 +167,7 @@ install(engine)
 """
 
 
+@pytest.mark.matrix("once")
 @on_databases("sqlite", "postgres", "mysql")
 def test_a_conversion_whose_process_is_killed_is_completed_by_the_next_one(engine: Engine, database_url: str) -> None:
     load_sample(database_url, OLDEST)

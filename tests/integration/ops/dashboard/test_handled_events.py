@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+import pytest
 from sqlalchemy import Engine, event, insert, update
 
 from pillarbox import Event, Outbox
@@ -42,6 +43,7 @@ def insert_records(engine: Engine, consumers: Sequence[str], event_ids: Sequence
         connection.execute(insert(inbox_event), rows)
 
 
+@pytest.mark.long
 @on_servers
 def test_an_event_that_waits_for_stopped_consumers_differs_from_a_handled_one(
     dashboard: DashboardHarness, inline: Inline

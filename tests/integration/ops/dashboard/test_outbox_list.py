@@ -31,6 +31,7 @@ def open_list(dashboard: DashboardHarness, user: str = "ann", **databases: str) 
     return DashboardPage(client, client.get("/ops/"))
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("user", ["ann", "viewer"])
 def test_the_worst_outbox_is_listed_first(dashboard: DashboardHarness, other: Shop, user: str) -> None:
     dashboard.block("order 1")

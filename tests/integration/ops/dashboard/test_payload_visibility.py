@@ -112,6 +112,7 @@ def assert_only_operators_see_the_value(dashboard: DashboardHarness, pages: set[
     assert pages_that_quote_the_payload(dashboard.open(payloads="nobody")) == set()
 
 
+@pytest.mark.long
 @pytest.mark.services
 @pytest.mark.parametrize("dashboard", ["postgres"], indirect=True)
 def test_the_statement_of_a_handler_that_holds_a_lock_is_hidden(

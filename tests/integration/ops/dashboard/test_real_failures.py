@@ -79,6 +79,7 @@ def rabbitmq(rabbitmq_url: str) -> Iterator[Broker]:
         yield Broker(rabbitmq_url, "strict", "other", "(nack)", lambda: declare("strict"), read)
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("action", ["replay", "discard", "redirect"])
 @pytest.mark.parametrize("name", [pytest.param("kafka", marks=pytest.mark.kafka), "rabbitmq"])
 def test_a_rejected_event_is_repaired_and_the_broker_has_what_the_dashboard_says(
@@ -124,6 +125,7 @@ def test_a_rejected_event_is_repaired_and_the_broker_has_what_the_dashboard_says
     assert page.go("log").text.count(f"{action.capitalize()}ed ") == 1
 
 
+@pytest.mark.long
 def test_the_overview_reports_a_stopped_database_and_nothing_after_its_restart(dashboard: DashboardHarness) -> None:
     with own_postgres() as server, ExitStack() as stack:
         dashboard = DashboardHarness(Shop.create(server.url, f"database+{server.url}"), stack)

@@ -76,6 +76,7 @@ def scrape(dashboard: DashboardHarness) -> str:
     return make_renderer(RelayCollector(exporter))("text/plain")[0].decode()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "dashboard",
     ["sqlite", *(pytest.param(name, marks=[pytest.mark.services, pytest.mark.long]) for name in ("postgres", "mysql"))],

@@ -1,5 +1,6 @@
 """The dashboard of an outbox that has Celery tasks."""
 
+import pytest
 from celery import Celery
 
 from pillarbox import Inbox, relay_for
@@ -8,6 +9,7 @@ from tests.support.ops.dashboard import SCREENS, DashboardHarness
 from tests.support.servers.redis_server import own_redis
 
 
+@pytest.mark.long
 def test_the_screens_name_a_tasks_queue_and_expect_no_consumer_for_it(
     dashboard: DashboardHarness, redis_url: str
 ) -> None:

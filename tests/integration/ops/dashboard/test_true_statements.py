@@ -59,6 +59,7 @@ def test_a_deleted_sqlite_file_is_reported_and_its_replacement_is_read(dashboard
     page.go("failures").assert_text("No failed events")
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("in_inbox", [False, True])
 def test_a_large_replay_does_not_hide_earlier_actions(
     dashboard: DashboardHarness, monkeypatch: pytest.MonkeyPatch, in_inbox: bool
@@ -74,6 +75,7 @@ def test_a_large_replay_does_not_hide_earlier_actions(
     dashboard.open("log").assert_text("Replayed 2,000 events (at least)", "only back to")
 
 
+@pytest.mark.long
 def test_a_replayed_event_that_is_dropped_is_not_called_handled(dashboard: DashboardHarness, inline: Inline) -> None:
     fail_in_stock(dashboard, NO_RETRY, "bad")
     ((event_id,),) = dashboard.shop.rows("SELECT event_id FROM pillarbox_event")
@@ -88,6 +90,7 @@ def test_a_replayed_event_that_is_dropped_is_not_called_handled(dashboard: Dashb
     dashboard.open(f"event?id={never_parked}").assert_text("It waits, or was dropped")
 
 
+@pytest.mark.long
 def test_a_resolved_effect_shows_its_doubt_and_then_the_decision(dashboard: DashboardHarness) -> None:
     (event_id,) = dashboard.add("a")
     dashboard.add_effect_in_doubt(event_id)
@@ -111,6 +114,7 @@ def test_effects_in_doubt_are_not_attributed_to_one_of_two_sources(dashboard: Da
     assert page.response.text.count('<td class="n warning">1</td>') == 2
 
 
+@pytest.mark.long
 @on_servers
 def test_a_note_stays_on_its_own_finding(dashboard: DashboardHarness, inline: Inline) -> None:
     for name in ("mail", "stock"):
@@ -127,6 +131,7 @@ def test_a_note_stays_on_its_own_finding(dashboard: DashboardHarness, inline: In
     assert dashboard.open().text.count("Acknowledged by bo") == 2
 
 
+@pytest.mark.long
 def test_an_earlier_failed_replay_does_not_predict_the_next_one(dashboard: DashboardHarness) -> None:
     fail_in_stock(dashboard, NO_RETRY, "bad")
     with create_consumer(dashboard, "stock", "orders").start(60):
@@ -135,6 +140,7 @@ def test_an_earlier_failed_replay_does_not_predict_the_next_one(dashboard: Dashb
     form.assert_text("it failed again", "Will it work now? not known")
 
 
+@pytest.mark.long
 def test_the_replay_form_mentions_a_pause_and_released_keys(dashboard: DashboardHarness, inline: Inline) -> None:
     fail_in_stock(dashboard, NO_RETRY, "bad")
     dashboard.block("large")
@@ -158,6 +164,7 @@ def test_a_timeline_leaves_out_the_consumers_of_other_topics(dashboard: Dashboar
     assert "payroll" not in dashboard.open(f"event?id={event_id}").assert_text("no inbox record stock").text
 
 
+@pytest.mark.long
 def test_events_before_a_start_at_the_latest_one_are_skipped_and_not_missed(
     dashboard: DashboardHarness, inline: Inline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -185,6 +192,7 @@ def test_events_before_a_start_at_the_latest_one_are_skipped_and_not_missed(
         dashboard.open(f"event?id={later}").assert_text("not yet handled by mail")
 
 
+@pytest.mark.long
 def test_the_audit_log_lists_a_command_beside_a_similar_action_of_the_dashboard(
     dashboard: DashboardHarness, inline: Inline
 ) -> None:
@@ -200,6 +208,7 @@ def test_the_audit_log_lists_a_command_beside_a_similar_action_of_the_dashboard(
     assert log.text.count("Discarded") == 2
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize(
     "body", [b'{"n": 2, "oops"', b'{"n": 2}{"n": 3}', b'{"n": 2}' * 1_000, b'{"n": "\xff"}'], ids=len
 )
@@ -211,6 +220,7 @@ def test_a_malformed_payload_is_not_shown_as_valid_json(dashboard: DashboardHarn
     assert '"n"' not in form.text
 
 
+@pytest.mark.long
 def test_every_page_mentions_a_consumer_that_has_just_stopped(dashboard: DashboardHarness) -> None:
     report_once(dashboard, "stock", "orders")
     with create_consumer(dashboard, "mail", "orders").start(60) as mail, dashboard.relay().running():
@@ -228,6 +238,7 @@ def test_every_page_mentions_a_consumer_that_has_just_stopped(dashboard: Dashboa
         overview.go("failures").click("Replay…").assert_text("Will it work now? not yet The consumer is not running")
 
 
+@pytest.mark.long
 def test_an_event_says_that_it_waits_for_a_paused_consumer(dashboard: DashboardHarness, inline: Inline) -> None:
     with create_consumer(dashboard, "stock", "orders").start(60):
         assert inline.run("pause", "stock", "--reason", "test", env=dashboard.shop.env).code == 0
@@ -238,6 +249,7 @@ def test_an_event_says_that_it_waits_for_a_paused_consumer(dashboard: DashboardH
         dashboard.open(f"event?id={event_id}").assert_text("Consumer stock is paused")
 
 
+@pytest.mark.long
 def test_the_last_handled_event_can_be_a_replayed_one(dashboard: DashboardHarness) -> None:
     dashboard.add("old", payload={"poison": "no"})
     dashboard.add("new")
@@ -251,6 +263,7 @@ def test_the_last_handled_event_can_be_a_replayed_one(dashboard: DashboardHarnes
     assert "2020-01-01" not in dashboard.open("consumers").text
 
 
+@pytest.mark.long
 @on_servers
 def test_the_keys_that_hold_events_come_first_and_the_others_have_pages(dashboard: DashboardHarness) -> None:
     keys = [f"key-{n}." for n in range(30)]

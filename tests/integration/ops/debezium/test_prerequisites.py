@@ -142,7 +142,7 @@ def test_a_database_that_is_excluded_from_the_binary_log_is_refused(
         check_server(server.url)
 
 
-@pytest.mark.matrix("each_case_and_database")
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("database_name", ["mysql", "mariadb"], indirect=True)
 def test_another_servers_offset_is_lost_only_if_its_gtids_are_unknown_or_later_ones_are_purged(
     database_url: str, database_name: str
@@ -201,6 +201,7 @@ def test_a_snapshot_without_the_lock_is_refused_on_mariadb(inline: Inline, maria
     assert_overrides_are_refused(inline, mariadb_url, "snapshot.locking.mode=none", reason="Only MySQL")
 
 
+@pytest.mark.long
 def test_a_snapshot_without_the_lock_is_refused_unless_gtids_protect_it(inline: Inline) -> None:
     no_lock = "snapshot.locking.mode=none"
     with own_mysql("--gtid-mode=ON_PERMISSIVE") as server:

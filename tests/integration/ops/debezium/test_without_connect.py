@@ -387,6 +387,7 @@ def test_config_masks_secrets_and_reports_invalid_input(engine: Engine, database
     inline.run("debezium", "plugin", "--libs", ".", "--out", ".").assert_stderr("PB-001", "connect-api")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "unsafe", "safe"),
     [

@@ -94,6 +94,7 @@ def test_durable_queue_that_discards_events_is_a_failure(doctor: DoctorHarness, 
     assert "runbook queue-discards" in result.evidence[0].fix
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("service", ["publishes", "has an empty outbox", "has only an inbox"])
 def test_a_consumers_own_queue_and_its_binding_are_checked(
     doctor: DoctorHarness, rabbitmq4_url: str, tmp_path: Path, service: str

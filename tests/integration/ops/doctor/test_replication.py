@@ -135,6 +135,7 @@ def test_semisync_with_the_guides_settings_passes_and_publishes_no_ghost(kind: C
         assert count_ghosts_after_a_failover(pair, pair.link.freeze) == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [pytest.param(mysql, marks=pytest.mark.long), mariadb], ids=["mysql", "mariadb"])
 def test_each_setting_that_defeats_semisync_is_detected_and_fixed(kind: Callable[[Layout], MySQL]) -> None:
     prefix, replica = ("rpl_semi_sync_master", "slave") if kind is mariadb else ("rpl_semi_sync_source", "replica")
@@ -159,6 +160,7 @@ def test_each_setting_that_defeats_semisync_is_detected_and_fixed(kind: Callable
         doctor.assert_verdict("replicas", "warn", "Debezium reads a commit")
 
 
+@pytest.mark.long
 def test_each_way_around_a_synchronous_postgres_standby_is_detected() -> None:
     with own_postgres() as primary, own_postgres(primary) as standby:
         doctor = DoctorHarness(primary.url)

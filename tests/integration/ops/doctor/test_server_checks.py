@@ -34,6 +34,7 @@ def running(*command: object) -> Iterator[None]:
             process.kill()
 
 
+@pytest.mark.matrix("once")
 def test_postgres_settings_that_can_lose_commits_are_detected_and_fixed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -62,6 +63,7 @@ def test_postgres_settings_that_can_lose_commits_are_detected_and_fixed(
         doctor.engine.dispose()
 
 
+@pytest.mark.long
 def test_unsafe_mysql_settings_are_detected_and_fixed(monkeypatch: pytest.MonkeyPatch) -> None:
     with own_mysql() as server, ExitStack() as stack:
         doctor = DoctorHarness(server.url)
@@ -93,6 +95,7 @@ def test_unsafe_mysql_settings_are_detected_and_fixed(monkeypatch: pytest.Monkey
         doctor.assert_verdict("replicas", "warn", "pillarbox@", within=30)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["postgres", "mariadb", pytest.param("mysql", marks=pytest.mark.long)])
 def test_an_abandoned_prepared_transaction_counts_as_open(name: str) -> None:
     start, prepare, commit = ["XA START 'x'"], ["XA END 'x'", "XA PREPARE 'x'"], "XA COMMIT 'x'"

@@ -26,6 +26,7 @@ def cancel(outbox: SqlOutbox, event_id: str) -> CancelResult:
         return Outbox().cancel(connection, event_id)
 
 
+@pytest.mark.matrix("once")
 def test_a_cancellation_commits_and_rolls_back_with_its_transaction(outbox: SqlOutbox) -> None:
     canceled, kept = add(outbox, "canceled", "kept", to=["orders", "audit"], available_at=TOMORROW)
     assert cancel(outbox, canceled) is cancel(outbox, canceled) is CancelResult.CANCELED

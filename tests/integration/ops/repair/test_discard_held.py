@@ -48,6 +48,7 @@ def test_all_events_of_one_key_are_discarded_after_a_preview(shop: Shop, inline:
     assert shop.rows("SELECT COUNT(*) FROM pillarbox_inbox_repair WHERE action = 'discard'") == [(231,)]
 
 
+@pytest.mark.matrix("once")
 def test_no_held_event_is_discarded_while_a_handler_of_its_key_may_be_running(shop: Shop, inline: Inline) -> None:
     shop.park(parked_event("first", "gone", "ConnectionError", delay=600), parked_event("held", "gone"))
     shop.execute("UPDATE pillarbox_inbox_hold SET claim = 'a worker'")
@@ -65,6 +66,7 @@ def test_the_option_requires_a_key(inline: Inline) -> None:
     assert (result.code, "requires --key" in result.err) == (2, True)
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("is_due", [False, True])
 def test_the_relay_discards_held_deliveries_only_for_the_failed_destination(outbox: SqlOutbox, is_due: bool) -> None:
     with outbox.engine.begin() as connection:

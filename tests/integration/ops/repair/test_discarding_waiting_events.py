@@ -45,6 +45,7 @@ def broker() -> MemoryPublisher:
     return MemoryPublisher(lambda sent: Unavailable("busy", scope="destination") if sent.payload == b"0" else None)
 
 
+@pytest.mark.matrix("once")
 def test_retried_held_and_pending_events_can_be_discarded(
     engine: Engine, database_url: str, broker: MemoryPublisher, inline: Inline
 ) -> None:

@@ -35,6 +35,7 @@ FIX = Redirect("ordres", "orders", "ann", "typo")
 on_servers = pytest.mark.parametrize("shared_outbox", ["postgres", "mysql"], indirect=True)
 
 
+@pytest.mark.matrix("once")
 def test_status_mentions_redirect_although_it_knows_no_similar_name(outbox: SqlOutbox) -> None:
     add(outbox, "1", to="ordres")
     relay(outbox, MemoryPublisher(reject_misspelled)).run(until_empty=True)
@@ -42,6 +43,7 @@ def test_status_mentions_redirect_although_it_knows_no_similar_name(outbox: SqlO
     assert "`pillarbox redirect WRONG RIGHT" in finding.advice
 
 
+@pytest.mark.matrix("once")
 def test_status_suggests_the_name_and_the_events_arrive_in_order_before_newer_ones(
     outbox: SqlOutbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -191,6 +193,7 @@ def test_each_batch_takes_the_oldest_events_and_only_the_last_releases_the_old_h
     ]
 
 
+@pytest.mark.matrix("once")
 @on_servers
 def test_outcomes_that_a_relay_settles_just_before_the_redirect_are_respected(outbox: SqlOutbox) -> None:
     add(outbox, "1", "2", "3", to="ordres")

@@ -65,6 +65,7 @@ def test_paused_relay_cannot_undo_the_discard_although_its_lease_had_expired(out
     assert (outbox.ordered_states(), relay.hold_modes()) == (["DISCARDED"], {})
 
 
+@pytest.mark.matrix("once")
 @each_command
 def test_rows_that_a_relay_moves_just_before_its_lease_ends_are_found(outbox: SqlOutbox, remove: Remove) -> None:
     outbox.add([event(key="k") for _ in range(2)])

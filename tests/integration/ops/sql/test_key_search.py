@@ -93,6 +93,7 @@ def test_an_aggregate_lists_its_key_first_and_then_each_other_event_once(
     assert found == [ids[index] for index in (4, 3, 1, 5, 2, 0)]
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("count", [8_000, pytest.param(100_000, marks=pytest.mark.long)])
 def test_find_and_trace_read_few_rows_for_a_key_with_many_events(database_url: str, count: int) -> None:
     with closing(SqlOutbox(database_url)) as outbox:

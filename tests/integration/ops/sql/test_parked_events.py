@@ -103,6 +103,7 @@ def empty_inbox(outbox: SqlOutbox) -> None:
             connection.execute(table.delete())
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize("failure", [RETRY, DEAD], ids=["retry", "dead"])
 def test_a_consumer_that_fails_every_event_is_critical_until_it_applies_one(stock: Stock, failure: Failure) -> None:
     for number in range(4):
@@ -115,6 +116,7 @@ def test_a_consumer_that_fails_every_event_is_critical_until_it_applies_one(stoc
     assert "critical" not in stock.severities().values()
 
 
+@pytest.mark.matrix("once")
 def test_status_is_not_healthy_while_a_consumer_has_only_failed(stock: Stock) -> None:
     def list_unchecked() -> str:
         return " ".join(list_not_checked(Monitor(stock.outbox.engine).status().facts))
@@ -174,6 +176,7 @@ def test_a_process_that_handles_shared_events_is_not_on_standby(stock: Stock) ->
     assert [count_standbys(0, 0, 0), count_standbys(5, 5, 0), count_standbys(5, 5, 5)] == [2, 1, 0]
 
 
+@pytest.mark.matrix("once")
 def test_an_event_behind_a_dead_letter_is_critical_and_counts_as_lag_that_no_worker_can_reduce(stock: Stock) -> None:
     stock.park("first", DEAD, key="a")
     assert stock.severities() == {"consumer-dead-letters": "warning"}
@@ -244,6 +247,7 @@ def test_running_events_are_not_a_problem(stock: Stock) -> None:
     assert stock.severities() == {}
 
 
+@pytest.mark.matrix("once")
 @pytest.mark.parametrize(
     "failure",
     [
@@ -274,6 +278,7 @@ def test_the_overview_graphs_show_handled_and_failed_events(stock: Stock) -> Non
     assert (history.handled.peak, history.failed.peak, history.failed.value) == (120, 180, 180)
 
 
+@pytest.mark.matrix("once")
 def test_trace_and_reconcile_show_parked_events_and_do_not_report_them_as_missing(stock: Stock) -> None:
     applied, dead, held, retried = ids = add(stock.outbox, "a", "b", "c", "d")
     relay(stock.outbox, MemoryPublisher()).run(until_empty=True)
@@ -378,6 +383,7 @@ def test_retiring_discards_only_the_parked_events_of_the_given_sources(stock: St
     assert stock.column("SELECT action FROM pillarbox_inbox_repair") == ["discard", "discard"]
 
 
+@pytest.mark.matrix("once")
 def test_an_effect_in_doubt_asks_for_an_operator_unless_its_event_will_run_again(stock: Stock) -> None:
     def record_call(consumer: str, event_id: str) -> None:
         Effects(consumer, stock.outbox.engine).call(event_id, "charge", str)
@@ -405,6 +411,7 @@ def test_an_effect_in_doubt_asks_for_an_operator_unless_its_event_will_run_again
     assert_reported(*reported)
 
 
+@pytest.mark.matrix("once")
 def test_the_page_of_an_event_asks_to_resolve_its_effect_unless_the_event_will_run_again(stock: Stock) -> None:
     retried, dead, _not_parked = ids = add(stock.outbox, "a", "b", "c")
     relay(stock.outbox, MemoryPublisher()).run(until_empty=True)

@@ -153,6 +153,7 @@ def test_a_period_includes_the_inbox_records_of_its_first_moment(
     assert scan(applied_at + timedelta(microseconds=1)) == []
 
 
+@pytest.mark.matrix("once")
 def test_reconcile_pages_through_the_inbox_and_custom_queries_cannot_write(
     outbox: SqlOutbox, transactions: Transactions, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -49,6 +49,7 @@ def column(outbox: SqlOutbox, sql: str) -> list[object]:
     return Transactions(outbox.engine).read(lambda connection: [*connection.exec_driver_sql(sql).scalars()])
 
 
+@pytest.mark.matrix("once")
 def test_broker_outage_finding_has_the_relays_reason_and_start_time(outbox: SqlOutbox, monitor: Monitor) -> None:
     outbox.add([event(key="a"), event(key="b")])
     assert (findings_by_cause(monitor)["no-relay"].events, findings_by_cause(monitor)["no-relay"].keys) == (2, 2)

@@ -65,6 +65,7 @@ def test_an_application_adds_events_while_any_transaction_of_a_relay_is_open(
     assert len(outbox.states()) == 100 + sum(inserted)
 
 
+@pytest.mark.matrix("once")
 def test_a_relay_does_not_wait_for_events_that_are_not_committed(outbox: SqlOutbox, business: Engine) -> None:
     """On a small table MySQL prefers a full scan, which would wait for each locked row."""
     publisher = MemoryPublisher()

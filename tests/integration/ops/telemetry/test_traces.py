@@ -234,6 +234,7 @@ def test_failing_span_processor_does_not_block_events(
     assert (relay.stats.sent, caplog.messages.count("failed to record spans")) == (3, 1)
 
 
+@pytest.mark.long
 def test_disabled_tracing_imports_nothing_and_avoids_instrumented_kafka_classes(shop: Shop) -> None:
     program = f"""
 import sys, confluent_kafka

@@ -80,6 +80,7 @@ def test_the_heartbeat_of_a_dead_consumer_does_not_look_recent(outbox: SqlOutbox
     assert heartbeat.age > HOUR / 2
 
 
+@pytest.mark.matrix("once")
 def test_an_incident_and_its_resolution_keep_their_order(outbox: SqlOutbox) -> None:
     """Otherwise an earlier resolution would hide a new loss of data."""
     cause = incidents.DATABASE_REWOUND
