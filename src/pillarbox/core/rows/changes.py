@@ -23,7 +23,7 @@ from pillarbox.support.text.logs import get_logger
 log = get_logger("pillarbox.rows")
 
 _NO_LIMITS: Final = SizeLimits(MAX_TRANSACTION_BYTES, None, MAX_TRANSACTION_BYTES)
-_WORD: Final = re.compile(r"[^\W_]+")
+_WORD: Final = re.compile(r"\d+|[^\W\d_]+")
 _EMPTY_PAYLOADS: Final = (b"", b"{}", b"null")  # With these, only the ordering key can name the row.
 
 # A `deletion_digest` has 32 digits. It hashes the publication's name, the event's subject, and then its contents.
@@ -106,10 +106,18 @@ class RowEvents:
         if other_digest[_CONTENTS] == new.deletion_digest[_CONTENTS]:
             return True
 
-        if other and json.loads(old.deletion)["key"] != json.loads(new.deletion)["key"] == json.loads(other)["key"]:
+        old_key, new_key = json.loads(old.deletion)["key"], json.loads(new.deletion)["key"]
+        if _contains(new_key, key) or _contains(new_key, key.replace("-", "")):
+            is_ambiguous = old_key != new_key and bool(other) and json.loads(other)["key"] == new_key
+        else:
+            is_ambiguous = old_key != new_key or not other
+
+        if is_ambiguous:
             raise UnpublishableWriteError(
-                "Its ordering key has changed, and its deletion event has the primary key. A copy may use either.",
-                fix="If copies use the primary key, order by it. Otherwise leave it out of the deletion event.",
+                "Its deletion event or its ordering key has changed, and that event depends on the primary key."
+                " A copy may use either.",
+                fix="If copies use the primary key, order by it. Otherwise leave it out of the deletion event, and"
+                " read the copy's key through a relation instead of a query.",
             )
         return False
 
@@ -189,11 +197,11 @@ def has_several_values(entry: Entry) -> bool:
     """Return True unless the deletion's payload is JSON with at most one plain value that its ordering key lacks."""
     stored = json.loads(entry.deletion or "")
     try:
-        payload = json.loads(base64.b64decode(stored["payload"]) or b"null")
+        payload = json.loads(base64.b64decode(stored["payload"]) or b"{}")
     except ValueError:  # Such as a Protobuf message.
         return True
 
-    values = list(payload.values()) if isinstance(payload, dict) else [payload]
+    values = list(payload.values()) if isinstance(payload, dict) else [] if payload is None else [payload]
     if any(isinstance(value, dict | list) for value in values):
         return True
 
@@ -201,7 +209,14 @@ def has_several_values(entry: Entry) -> bool:
     if stored["aggregate"] and stored["aggregate"][1] not in texts:
         texts.append(stored["aggregate"][1])
 
-    def to_words(text: str) -> str:
-        return f" {' '.join(_WORD.findall(text))} "
+    return sum(not _contains(stored["key"], text) for text in texts) > 1
 
-    return sum(to_words(text) not in to_words(stored["key"] or "") for text in texts) > 1
+
+def _contains(ordering_key: str | None, text: str) -> bool:
+    """Return True if the key has the text as whole words and numbers.
+
+    >>> _contains("shop7:a", "7"), _contains("shop17", "7")
+    (True, False)
+    """
+    key_words, words = (" ".join(_WORD.findall(each)) for each in (ordering_key or "", text))
+    return f" {words} " in f" {key_words} "

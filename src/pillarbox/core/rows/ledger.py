@@ -195,7 +195,7 @@ class Ledger:
             if key not in entries or entries[key].deletion_digest != public_id
         }
         for public_id, holder in self._tables.find_all_holders(takers):
-            if holder != takers[public_id] and differences.changes.pop(takers[public_id], None):
+            if holder != takers[public_id] and differences.changes.pop(takers[public_id], None) is not None:
                 differences.failures[takers[public_id]] = UnpublishableWriteError(
                     f"The row {holder} had the same deletion event but another ordering key, so a copy could lose it.",
                     fix="If copies use a public ID, run resync, and then give both of to_event's events that ID as"

@@ -4,6 +4,7 @@ import pytest
 from sqlalchemy import create_engine, insert, text
 
 from pillarbox.db.markers import Priority
+from pillarbox.db.triggers import digest
 from pillarbox.ops.sql.publications import read_publications
 from tests.support.outbox.catalog import Catalog, Product
 from tests.support.outbox.items import Item, Items
@@ -54,4 +55,24 @@ def test_unchanged_rows_with_one_ordering_key_read_its_events_once(database_url:
     engine.dispose()
 
     assert any(sender.startswith("core.rows") for sender in meter.largest)
+    assert not {sender: reading for sender, reading in meter.largest.items() if reading.rows > MAX_ROWS}
+
+
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+def test_new_public_ids_are_looked_up_without_a_scan_of_the_ledger(database_url: str) -> None:
+    engine = open_engine(database_url)
+    items = Items(engine, key=lambda _: None)
+    entries = [{"key": f"old{number}", "digest": digest(number)} for number in range(ROWS)]
+    with engine.begin() as connection:
+        connection.execute(text("INSERT INTO pillarbox_ledger VALUES ('items', :key, 'a', '', '', :digest)"), entries)
+        connection.execute(insert(Item), [{"id": key, "public_id": str(key), "stock": 0} for key in range(500)])
+
+    engine.dispose()
+    admin = create_engine(database_url, isolation_level="AUTOCOMMIT")
+    with count_rows(admin, {}) as meter:
+        items.builder.build(Priority.LIVE)
+    admin.dispose()
+    engine.dispose()
+
+    assert items.builder.counts["changed"] == 500
     assert not {sender: reading for sender, reading in meter.largest.items() if reading.rows > MAX_ROWS}

@@ -141,7 +141,7 @@ def test_a_new_ordering_key_is_refused_if_the_deletion_has_both_keys(create_item
     items = create_items(deletion=("id", "public_id"))
     items.execute("UPDATE items SET public_id = 'C' WHERE id = 1")
     items.builder.build_all()
-    assert "ordering key has changed" in read_failures(items)["1"]
+    assert "A copy may use either" in read_failures(items)["1"]
     assert len(items.events()) == 2
 
     items.declare(**remedy)
@@ -149,6 +149,41 @@ def test_a_new_ordering_key_is_refused_if_the_deletion_has_both_keys(create_item
     assert not read_failures(items)
     if not remedy:
         items.assert_exact()
+
+
+@on_databases("sqlite")
+@pytest.mark.parametrize(
+    ("key", "other_key_works", "is_refused"),
+    [("{id}", True, True), ("{id}", False, True), ("tenant", False, True), ("item:{pk}", False, False)],
+    ids=["own key", "own key without other rows", "shared key", "ordered by primary key"],
+)
+def test_a_changed_id_that_is_looked_up_by_the_primary_key_is_refused(
+    create_items: Callable, key: str, other_key_works: bool, is_refused: bool
+) -> None:
+    ids = {1: "A", 2: "B"}
+
+    def to_event(item, deleted: bool) -> Event:
+        public_id = ids[item.id]
+        if not other_key_works and public_id != item.public_id:
+            raise LookupError(item.id)
+        kind = "item.deleted" if deleted else "item.changed"
+        return Event({"public_id": public_id, "stock": item.stock}, type=kind, key=key.format(id=public_id, pk=item.id))
+
+    items = create_items(to_event=to_event)
+    ids[1] = "C"
+    items.execute("UPDATE items SET public_id = 'C' WHERE id = 1")
+    items.builder.build_all()
+    assert ("through a relation" in read_failures(items).get("1", "")) == is_refused
+    assert len(items.events()) == (2 if is_refused else 3)
+
+
+@on_databases("sqlite")
+@pytest.mark.parametrize("payload", [None, {}])
+def test_an_empty_deletion_can_name_its_id_as_the_aggregate(create_items: Callable, payload: object) -> None:
+    def to_event(item, deleted: bool) -> Event:
+        return Event(payload if deleted else {"a": 1}, type="item.deleted", key="t", aggregate=("item", item.public_id))
+
+    assert not read_failures(create_items(to_event=to_event))
 
 
 @pytest.mark.matrix("each_case_and_database")

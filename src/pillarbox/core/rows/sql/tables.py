@@ -217,7 +217,16 @@ class Tables:
         """Return pairs of a ``deletion_digest`` and the key of a row that has it, or whose tombstone has it."""
         sql = "SELECT deletion_digest, CASE digest WHEN '' THEN deletion ELSE row_key END FROM pillarbox_ledger"
         wanted = {stored: each for each in digests for stored in (each, _bury(each))}
-        rows = self.execute(f"{sql} WHERE deletion_digest IN ({placeholders(wanted)})", *wanted) if wanted else ()
+        if not wanted:
+            return []
+
+        if dialect_of(self.connection) is POSTGRES:  # OFFSET keeps it from turning the lookups into a scan.
+            each = "json_array_elements_text(CAST(CAST(? AS text) AS json)) AS wanted"
+            lookup = f"LATERAL ({sql} WHERE deletion_digest = wanted.value OFFSET 0) AS found"
+            rows = self.execute(f"SELECT found.* FROM {each}, {lookup}", encode_json(list(wanted)))
+        else:
+            hint = "FORCE INDEX (pillarbox_deletion)" if dialect_of(self.connection) is MYSQL else ""
+            rows = self.execute(f"{sql} {hint} WHERE deletion_digest IN ({placeholders(wanted)})", *wanted)
         return [(wanted[stored], key) for stored, key in rows]
 
     def find_later_events(self, event_ids: Collection[str]) -> Any:
