@@ -116,8 +116,8 @@ class Ledger:
         for deletion in (*differences.deletions, *hidden):
             if public_id := deletion.entry.deletion_digest:
                 # Several rows can be about one thing, such as an order. Then only an equal deletion has the same ID.
-                found = self._tables.find_holders(public_id[SUBJECT])
-                holders.update(found if len(found) < 2 else self._tables.find_holders(public_id))
+                of_subject = self._tables.find_holders(public_id[SUBJECT])
+                holders.update(of_subject if len(of_subject) < 2 else self._tables.find_holders(public_id))
                 if self._events.has_default_key(deletion):
                     event_id = (entries if deletion.is_hidden else deleted)[deletion.key].event_id
                     tombstones[event_id] = Entry("", event_id, deletion.key, public_id)

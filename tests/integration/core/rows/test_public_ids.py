@@ -257,7 +257,7 @@ def test_the_values_of_a_deletion_are_counted_in_any_payload(
 
 @pytest.mark.matrix("each_case_on_mysql_and_postgres")
 def test_a_row_that_has_gone_unnoticed_does_not_count_as_sharing_its_key(create_items: Callable) -> None:
-    items = create_items(deletion=("public_id", "stock"), key=lambda item: f"item:{item.public_id}")
+    items = create_items(deletion=("public_id", "stock"), key=lambda item: item.public_id.lower())
     rows = ", ".join(f"({key}, 'X{key}', 1)" for key in range(4, 300))
     items.execute(*UNSEEN_DELETION, f"INSERT INTO items VALUES (3, 'A', 3), {rows}")
     items.builder.build_all()
