@@ -7,7 +7,6 @@ import secrets
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from random import Random
 
 import pytest
@@ -84,16 +83,25 @@ def test_relay_waits_while_the_database_is_read_only(harness: RelayHarness, brok
     run_with_fault(harness, broker, read_only)
 
 
-def lock_all_rows(connection: Connection, table: str) -> bool:
-    """Return False if the server chose this session, rather than the relay's, as the victim of a deadlock."""
-    try:
-        connection.exec_driver_sql(f"SELECT * FROM {table} FOR UPDATE").all()
-    except DBAPIError as error:
-        if "deadlock" not in str(error.orig).lower():
-            raise
-        connection.rollback()
-        return False
-    return True
+def execute_beside_relays(connection: Connection, *statements: str) -> None:
+    """Execute statements in one transaction, and leave it open.
+
+    A statement on a whole table locks the rows in no particular order, so it can deadlock with a relay. If the server
+    chooses this session as the victim, the fault has not been injected yet, and the statements run again.
+    """
+
+    def execute() -> bool:
+        try:
+            for sql in statements:
+                connection.exec_driver_sql(sql).close()
+        except DBAPIError as error:
+            if "deadlock" not in str(error.orig).lower():
+                raise
+            connection.rollback()
+            return False
+        return True
+
+    wait_until(execute, 30, f"the end of {statements}")
 
 
 def test_relay_waits_for_rows_locked_by_another_session(harness: RelayHarness, broker: MemoryPublisher) -> None:
@@ -102,7 +110,7 @@ def test_relay_waits_for_rows_locked_by_another_session(harness: RelayHarness, b
     def lock() -> None:
         for table in ("pillarbox_partition", "pillarbox_ready"):
             with harness.database.engine.connect() as other_session:
-                wait_until(partial(lock_all_rows, other_session, table), 30, f"locking {table}")
+                execute_beside_relays(other_session, f"SELECT * FROM {table} FOR UPDATE")
                 time.sleep(1.5)  # how long the locks are held
                 other_session.rollback()
 
@@ -141,7 +149,9 @@ def test_manual_edits_to_the_relay_tables_lose_no_events(harness: RelayHarness, 
     def edit() -> None:
         for sql in EDITS:
             sent = harness.sent()
-            harness.execute(sql)
+            with harness.database.engine.connect() as other_session:
+                execute_beside_relays(other_session, sql)
+                other_session.commit()
             wait_until(lambda sent=sent: harness.sent() > sent + 50, 15, f"publishing to continue after {sql}")
 
     run_with_fault(harness, broker, edit)
@@ -171,10 +181,13 @@ def test_relays_survive_the_database_clock_jumping_by_an_hour_and_back(
 
     def jump() -> None:
         for sign in "-+":
-            with harness.database.engine.begin() as connection:
-                # Update the tables in the same order as a renewal, to avoid a deadlock.
-                connection.exec_driver_sql(f"UPDATE pillarbox_relay SET alive_until = alive_until {sign} {hour}")
-                connection.exec_driver_sql(f"UPDATE pillarbox_partition SET leased_until = leased_until {sign} {hour}")
+            with harness.database.engine.connect() as other_session:
+                execute_beside_relays(
+                    other_session,
+                    f"UPDATE pillarbox_relay SET alive_until = alive_until {sign} {hour}",
+                    f"UPDATE pillarbox_partition SET leased_until = leased_until {sign} {hour}",
+                )
+                other_session.commit()
             sent = harness.sent()
             wait_until(lambda sent=sent: harness.sent() > sent + 50, 15, "publishing to continue")
 
