@@ -1,6 +1,7 @@
 """A task or thread that outlasts its handler cannot use that handler's session or connection."""
 
 import asyncio
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -97,6 +98,28 @@ def test_statements_that_are_running_when_the_handler_ends_cost_one_attempt(serv
             raise TimeoutError
 
     assert_each_event_needed_one_retry(service, consumer, 2)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("driver", ["sqlite+aiosqlite"], indirect=True)
+def test_slow_statement_does_not_leave_sqlite_locked(service: Service) -> None:
+    """SQLite keeps the write lock of a connection that is closed while it has an unfinished statement."""
+    consumer, steps = service.harness.consumer(database=service.sessions, workers=1), list[Any]()
+
+    @consumer.on("thing.happened")
+    async def handle(event: Received[Thing], session: AsyncSession) -> None:
+        if event.attempt == 2:
+            await session.run_sync(write_effect, event.id, "attempt 2")
+            return
+
+        connection, is_running = await session.connection(), asyncio.Event()
+        await (await connection.get_raw_connection()).driver_connection.create_function("sleep", 1, time.sleep)
+        listen(connection.sync_connection, "before_cursor_execute", lambda *_: is_running.set())
+        steps.append(asyncio.create_task(session.execute(text("SELECT sleep(7)"))))
+        await is_running.wait()
+
+    assert_each_event_needed_one_retry(service, consumer, 1)
+    assert (consumer.stats.database_unavailable, steps[0].done()) == (0, True)
 
 
 LATE_USES: dict[str, Callable[[Any], Callable[[], object]]] = {
