@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from sqlalchemy import Column, Engine, ForeignKey, String, Table, select, text
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship, selectinload
 
 from pillarbox import Event, Pillarbox
 from pillarbox.core.rows.builder import Builder
@@ -115,8 +115,9 @@ class Catalog:
         return {key: values for key, (kind, values) in newest.items() if kind == "changed"}
 
     def rows(self) -> dict[str, Any]:
+        query = select(Product).options(selectinload(Product.tags), selectinload(Product.reviews))
         with Session(self.engine) as session:
-            return {str(product.id): describe(product) for product in session.scalars(select(Product))}
+            return {str(product.id): describe(product) for product in session.scalars(query)}
 
     def assert_exact(self) -> None:
         self.builder.build_all()
