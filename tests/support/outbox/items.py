@@ -3,7 +3,7 @@
 import json
 import random
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from sqlalchemy import Engine, String, text
@@ -66,9 +66,9 @@ class Items:
         Item.__table__.create(engine, checkfirst=True)
         self.declare(**options)
 
-    def declare(self, to_event: Callable | None = None, **options: Any) -> None:
+    def declare(self, to_event: Callable | None = None, depends_on: Sequence = (), **options: Any) -> None:
         box = Pillarbox(self.engine, broker="database", routes=catalog.ROUTES)
-        box.publish(Item, to_event or create_to_event(**options))
+        box.publish(Item, to_event or create_to_event(**options), depends_on=depends_on)
         box.install()
         self.builder = catalog.create_builder(box, self.engine)
 

@@ -107,17 +107,15 @@ class RowEvents:
             return True
 
         old_key, new_key = json.loads(old.deletion)["key"], json.loads(new.deletion)["key"]
-        if _contains(new_key, key) or _contains(new_key, key.replace("-", "")):
-            is_ambiguous = old_key != new_key and bool(other) and json.loads(other)["key"] == new_key
-        else:
-            is_ambiguous = old_key != new_key or not other
-
-        if is_ambiguous:
+        is_ordered_by_key = _has_part(new_key, key) and not (other and json.loads(other)["key"] == new_key)
+        may_look_up_id = not other or self._publication.whole_tables
+        if not is_ordered_by_key and (old_key != new_key or may_look_up_id):
             raise UnpublishableWriteError(
                 "Its deletion event or its ordering key has changed, and that event depends on the primary key."
                 " A copy may use either.",
-                fix="If copies use the primary key, order by it. Otherwise leave it out of the deletion event, and"
-                " read the copy's key through a relation instead of a query.",
+                fix=f"If copies use the primary key, order by it, with a key such as '{self._publication.name}:{key}'."
+                " Otherwise leave it out of the deletion event, and read the copy's key through a relation instead of"
+                " a query.",
             )
         return False
 
@@ -210,6 +208,16 @@ def has_several_values(entry: Entry) -> bool:
         texts.append(stored["aggregate"][1])
 
     return sum(not _contains(stored["key"], text) for text in texts) > 1
+
+
+def _has_part(ordering_key: str | None, key: str) -> bool:
+    """Return True if the ordering key has the primary key between separators. A UUID may be without its hyphens.
+
+    >>> _has_part("INV-50", "50"), _has_part("9e50ab", "50")
+    (True, False)
+    """
+    pattern = "-?".join(map(re.escape, key.split("-")))
+    return bool(re.search(rf"(?<![^\W_]){pattern}(?![^\W_])", ordering_key or ""))
 
 
 def _contains(ordering_key: str | None, text: str) -> bool:

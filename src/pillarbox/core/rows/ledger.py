@@ -159,8 +159,8 @@ class Ledger:
             del differences.changes[key]
             differences.failures[key] = UnpublishableWriteError(
                 "Another row has its ordering key, and any value of its deletion event may be the copy's key.",
-                fix="If copies use the primary key, add it to the deletion event. Otherwise leave only their key in"
-                " that event, and run resync and then resync --all.",
+                fix="If copies use the primary key, add it to the deletion event. Otherwise order by their key, or"
+                " leave only their key in that event and encode it as JSON. Then run resync, and resync --all.",
             )
 
     def _have_primary_keys(self, keys: list[str]) -> bool:

@@ -10,7 +10,7 @@ from pillarbox.core.rows import builder
 from pillarbox.db.markers import Priority
 from pillarbox.ops.sql.publications import read_publications
 from tests.support.databases.migrations import on_databases
-from tests.support.outbox.items import Items, write
+from tests.support.outbox.items import Item, Items, write
 from tests.support.outbox.shop import open_engine
 
 SWAP = "UPDATE items SET public_id = CASE id WHEN 1 THEN 'B' ELSE 'A' END"
@@ -153,12 +153,20 @@ def test_a_new_ordering_key_is_refused_if_the_deletion_has_both_keys(create_item
 
 @on_databases("sqlite")
 @pytest.mark.parametrize(
-    ("key", "other_key_works", "is_refused"),
-    [("{id}", True, True), ("{id}", False, True), ("tenant", False, True), ("item:{pk}", False, False)],
-    ids=["own key", "own key without other rows", "shared key", "ordered by primary key"],
+    ("key", "other_key_works", "depends_on", "is_refused"),
+    [
+        pytest.param("{id}", True, [], True, id="own key"),
+        pytest.param("{id}", False, [], True, id="own key without other rows"),
+        pytest.param("{id}1", False, [], True, id="own key with the same digits"),
+        pytest.param("tenant", False, [], True, id="shared key without other rows"),
+        pytest.param("tenant", True, [Item], True, id="shared key and a declared model"),
+        pytest.param("tenant:1", True, [Item], True, id="shared key with the same number"),
+        pytest.param("item:{pk}", False, [], False, id="ordered by primary key"),
+        pytest.param("item:{pk}", True, [Item], False, id="ordered by primary key and a declared model"),
+    ],
 )
 def test_a_changed_id_that_is_looked_up_by_the_primary_key_is_refused(
-    create_items: Callable, key: str, other_key_works: bool, is_refused: bool
+    create_items: Callable, key: str, other_key_works: bool, depends_on: list, is_refused: bool
 ) -> None:
     ids = {1: "A", 2: "B"}
 
@@ -169,12 +177,44 @@ def test_a_changed_id_that_is_looked_up_by_the_primary_key_is_refused(
         kind = "item.deleted" if deleted else "item.changed"
         return Event({"public_id": public_id, "stock": item.stock}, type=kind, key=key.format(id=public_id, pk=item.id))
 
-    items = create_items(to_event=to_event)
+    items = create_items(to_event=to_event, depends_on=depends_on)
     ids[1] = "C"
     items.execute("UPDATE items SET public_id = 'C' WHERE id = 1")
     items.builder.build_all()
     assert ("through a relation" in read_failures(items).get("1", "")) == is_refused
     assert len(items.events()) == (2 if is_refused else 3)
+
+
+@on_databases("sqlite")
+def test_a_row_with_both_keys_is_published_with_the_ordering_key_that_the_error_names(create_items: Callable) -> None:
+    items = create_items(deletion=("id", "public_id"))
+    items.execute("UPDATE items SET public_id = 'C' WHERE id = 1")
+    items.builder.build_all()
+    assert "such as 'items:1'" in read_failures(items)["1"]
+
+    items.declare(deletion=("id", "public_id"), key=lambda item: f"items:{item.id}")
+    items.builder.build_all()
+    assert not read_failures(items)
+    assert ("items:1", "item.changed", {"public_id": "C", "stock": 1}) in items.events()
+
+
+@on_databases("sqlite")
+def test_deletions_that_are_not_json_are_published_once_the_id_is_the_ordering_key(create_items: Callable) -> None:
+    def declare(key: Callable) -> Callable:
+        def to_event(item, deleted: bool) -> Event:
+            if deleted:
+                return Event(item.public_id.encode(), type="item.deleted", key=key(item), content_type="text/plain")
+            return Event({"public_id": item.public_id, "stock": item.stock}, type="item.changed", key=key(item))
+
+        return to_event
+
+    items = create_items(to_event=declare(lambda _: "tenant"))
+    assert "order by their key" in read_failures(items)["1"]
+
+    items.declare(declare(lambda item: item.public_id))
+    items.check()
+    items.assert_exact()
+    assert not read_failures(items)
 
 
 @on_databases("sqlite")
@@ -249,10 +289,12 @@ def test_the_values_of_a_deletion_are_counted_in_any_payload(
     create_items: Callable, payload: Callable, is_refused: bool
 ) -> None:
     def to_event(item, deleted: bool) -> Event:
-        return Event(payload(item), type="item.deleted" if deleted else "item.changed", key="tenant:a-7")
+        content_type = "text/plain" if isinstance(payload(item), bytes) else None
+        kind = "item.deleted" if deleted else "item.changed"
+        return Event(payload(item), type=kind, key="tenant:a-7", content_type=content_type)
 
-    items = create_items(to_event=to_event)
-    assert bool(read_failures(items)) == is_refused
+    failures = read_failures(create_items(to_event=to_event))
+    assert ["any value of its deletion" in text for text in failures.values()] == ([True, True] if is_refused else [])
 
 
 @pytest.mark.matrix("each_case_on_mysql_and_postgres")
