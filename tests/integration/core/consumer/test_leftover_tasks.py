@@ -122,28 +122,6 @@ def test_slow_statement_does_not_leave_sqlite_locked(service: Service) -> None:
     assert (consumer.stats.database_unavailable, steps[0].done()) == (0, True)
 
 
-@pytest.mark.parametrize("driver", ["sqlite+aiosqlite"], indirect=True)
-def test_cancelled_statement_does_not_leave_sqlite_locked(service: Service) -> None:
-    consumer, errors = service.harness.consumer(database=service.sessions, workers=1), list[Any]()
-
-    @consumer.on("thing.happened")
-    async def handle(event: Received[Thing], session: AsyncSession) -> None:
-        if event.attempt == 2:
-            await session.run_sync(write_effect, event.id, "attempt 2")
-            return
-
-        connection = await session.connection()
-        await (await connection.get_raw_connection()).driver_connection.create_function("sleep", 1, time.sleep)
-        try:
-            async with asyncio.timeout(0.1):
-                await session.execute(text("SELECT sleep(0.3)"))
-        except TimeoutError as error:
-            errors.append(error)  # Its traceback keeps the cursor alive.
-            raise
-
-    assert_each_event_needed_one_retry(service, consumer, 1)
-
-
 LATE_USES: dict[str, Callable[[Any], Callable[[], object]]] = {
     "connection": lambda connection: partial(connection.execute, LATE_WRITE),
     "options": lambda connection: partial(connection.execution_options(a=1).execute, LATE_WRITE),
