@@ -7,6 +7,7 @@ own connection can still end the transaction. The two steps of the inbox record 
 from __future__ import annotations
 
 import time
+from asyncio import CancelledError
 from collections.abc import Callable
 from typing import Final, NoReturn, Self, TypeVar, TypeVarTuple
 
@@ -44,6 +45,7 @@ class TransactionGuard:
             open on the server.
         state: The settings and other state that handlers have left on the connection.
         is_waiting: A statement or a commit that the guard's listeners do not see is waiting for the server.
+        has_cancelled_statement: A task was cancelled during a statement, so SQLAlchemy closes the connection.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -54,6 +56,7 @@ class TransactionGuard:
         self.since_commit: WritesSince | None = None
         self.state = ConnectionState()
         self.is_waiting = False
+        self.has_cancelled_statement = False
         self._sent_at = 0.0
         self._running = list[None]()  # An item for each statement of a handler that has no result yet, in any thread.
         self._handler_name = ""
@@ -79,6 +82,7 @@ class TransactionGuard:
         self._transaction = connection.get_nested_transaction() or connection.get_transaction()
         self._refusal = None
         self._unfinished_statements = 0
+        self.has_cancelled_statement = False
         self._restore = override_attributes(connection, commit=self.check_commit, begin=self.refuse_begin)
         self.is_active = True
 
@@ -92,7 +96,8 @@ class TransactionGuard:
             return
 
         self.check()
-        if self.has_running_statement:
+        is_closing = self.has_cancelled_statement and not self.connection.invalidated
+        if self.has_running_statement or is_closing:  # On a closing connection, a commit can silently do nothing.
             self.refuse(
                 "returned while one of its tasks or threads was running a statement on its connection",
                 "Wait for them before the handler returns.",
@@ -201,6 +206,7 @@ class TransactionGuard:
 
     def _finish_running(self, error: BaseException | None) -> None:
         self._running.pop()
+        self.has_cancelled_statement |= isinstance(error, CancelledError)
         self._count_finished(error)
 
     def _count_finished(self, error: BaseException | None) -> None:

@@ -8,11 +8,12 @@ from functools import partial
 from typing import Any
 
 import pytest
-from sqlalchemy import Connection, insert, text
+from sqlalchemy import Connection, ExceptionContext, insert, text
 from sqlalchemy.event import listen
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from sqlalchemy.orm import Session
+from sqlalchemy.util import await_only
 
 from pillarbox import Consumer, Event, Outbox, Received
 from pillarbox.errors import SessionClosedError
@@ -98,6 +99,36 @@ def test_statements_that_are_running_when_the_handler_ends_cost_one_attempt(serv
             raise TimeoutError
 
     assert_each_event_needed_one_retry(service, consumer, 2)
+
+
+@on_each_async_driver
+def test_handler_does_not_commit_while_a_cancelled_statement_closes_its_connection(service: Service) -> None:
+    consumer, steps = service.harness.consumer(database=service.sessions, workers=1), list[Any]()
+    is_cancelled, may_close = asyncio.Event(), asyncio.Event()
+
+    def delay_closing(context: ExceptionContext) -> None:
+        if isinstance(context.original_exception, asyncio.CancelledError):
+            context.execution_context.cursor.close()  # Otherwise SQLite would keep its lock.
+            is_cancelled.set()
+            await_only(may_close.wait())
+
+    listen(service.engine.sync_engine, "handle_error", delay_closing)
+
+    @consumer.on("thing.happened")
+    async def handle(event: Received[Thing], session: AsyncSession) -> None:
+        await session.run_sync(write_effect, event.id, f"attempt {event.attempt}")
+        if event.attempt == 1:
+            is_running = asyncio.Event()
+            listen((await session.connection()).sync_connection, "before_cursor_execute", lambda *_: is_running.set())
+            steps.append(asyncio.create_task(session.execute(text(SLOW_QUERIES[service.engine.name]))))
+            await is_running.wait()
+            steps[0].cancel()
+            await is_cancelled.wait()
+        else:  # The cancelled task must not close this attempt's connection.
+            may_close.set()
+            await asyncio.gather(*steps, return_exceptions=True)
+
+    assert_each_event_needed_one_retry(service, consumer, 1)
 
 
 @pytest.mark.long
