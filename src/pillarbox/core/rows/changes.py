@@ -102,13 +102,14 @@ class RowEvents:
         if old.digest == new.digest or old.deletion_digest[_CONTENTS] == new.deletion_digest[_CONTENTS]:
             return False
 
+        earlier_reads = self._publication.whole_table_reads
         other, other_digest = self._encode_with_other_key(key, row)
         if other_digest[_CONTENTS] == new.deletion_digest[_CONTENTS]:
             return True
 
         old_key, new_key = json.loads(old.deletion)["key"], json.loads(new.deletion)["key"]
         is_ordered_by_key = _has_part(new_key, key) and not (other and json.loads(other)["key"] == new_key)
-        may_look_up_id = not other or self._publication.whole_tables
+        may_look_up_id = not other or self._publication.whole_table_reads > earlier_reads
         if not is_ordered_by_key and (old_key != new_key or may_look_up_id):
             raise UnpublishableWriteError(
                 "Its deletion event or its ordering key has changed, and that event depends on the primary key."

@@ -298,7 +298,7 @@ class MappedPublication(Publication):
                     raise self.refuse_undeclared(*needed) from error
             raise
 
-        if self._tables_read and (tables := self.find_unwatched(self._tables_read)):
+        if self._tables_read and (tables := self.record_query(self._tables_read)):
             raise self.refuse_undeclared(tables)
         return returned
 

@@ -74,6 +74,7 @@ class Publication(ABC):
         key_attributes: The attributes in which a row has it.
         paths: The joins from the model's table to each related table that ``to_event`` reads.
         whole_tables: The primary keys of the tables that it reads without a relation.
+        whole_table_reads: A counter that grows whenever ``to_event`` queries one of those tables.
     """
 
     ORDERS_BY_AGGREGATE: ClassVar[bool]
@@ -86,6 +87,7 @@ class Publication(ABC):
         self.name = declaration.name
         self.paths: list[Path] = []
         self.whole_tables: list[KeyColumn] = []
+        self.whole_table_reads = 0
 
     @abstractmethod
     def parse_key(self, text: str) -> Any:
@@ -123,6 +125,12 @@ class Publication(ABC):
 
     def find_unwatched(self, tables: set[str]) -> set[str]:
         return tables - {column.table for column in self.whole_tables}
+
+    def record_query(self, tables: set[str]) -> set[str]:
+        """Note that ``to_event`` has queried these tables, and return those that are not declared."""
+        unwatched = self.find_unwatched(tables)
+        self.whole_table_reads += len(tables - unwatched)
+        return unwatched
 
     def refuse_undeclared(self, tables: Collection[str], lookups: Sequence[str] = ()) -> UndeclaredDependencyError:
         """Return PB-211 for a ``to_event`` that has queried these tables, and followed these relations."""

@@ -321,7 +321,7 @@ class _ModelPublication(Publication):
         for start in _RELATION_IN_QUERY.findall(sql):
             for lookup, (_, tables) in self._relations.items():
                 counts -= Counter(tables if f"{lookup}__".startswith(f"{start}__") else ())
-        self._undeclared |= dict.fromkeys(self.find_unwatched(counts.keys() - {_CONTENT_TYPES}), start)
+        self._undeclared |= dict.fromkeys(self.record_query(counts.keys() - {_CONTENT_TYPES}), start)
         return execute(sql, *arguments)
 
     def describe(self, row: Any, *, deleted: bool) -> object:

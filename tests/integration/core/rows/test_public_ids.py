@@ -4,6 +4,8 @@ import random
 from collections.abc import Callable, Iterator
 
 import pytest
+from sqlalchemy import select
+from sqlalchemy.orm import object_session
 
 from pillarbox import Event
 from pillarbox.core.rows import builder
@@ -85,11 +87,12 @@ def test_random_changes_of_public_ids_leave_an_exact_copy(create_items: Callable
 
 
 @on_databases("sqlite")
+@pytest.mark.parametrize("depends_on", [[], [Item]], ids=["no model", "a model that it does not query"])
 @pytest.mark.parametrize("deletion", [("public_id",), ("id", "stock")], ids=["public ID", "primary key and more"])
 def test_a_row_that_keeps_its_id_gets_no_deletion_and_no_other_row_an_event(
-    create_items: Callable, deletion: tuple
+    create_items: Callable, deletion: tuple, depends_on: list
 ) -> None:
-    items = create_items(deletion=deletion, key=lambda _: "tenant")
+    items = create_items(deletion=deletion, key=lambda _: "tenant", depends_on=depends_on)
     items.execute("INSERT INTO items VALUES (3, 'C', 3)", "UPDATE items SET stock = 9 WHERE id = 1")
     items.builder.build_all()
     items.execute("DELETE FROM items WHERE id = 2")
@@ -171,7 +174,8 @@ def test_a_changed_id_that_is_looked_up_by_the_primary_key_is_refused(
     ids = {1: "A", 2: "B"}
 
     def to_event(item, deleted: bool) -> Event:
-        public_id = ids[item.id]
+        query = select(Item.public_id).where(Item.id == item.id)
+        public_id = object_session(item).scalar(query) if depends_on else ids[item.id]
         if not other_key_works and public_id != item.public_id:
             raise LookupError(item.id)
         kind = "item.deleted" if deleted else "item.changed"
