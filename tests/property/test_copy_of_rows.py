@@ -76,6 +76,9 @@ def test_the_copy_is_exact_after_random_writes_and_crashes(
     def read_builder() -> object:
         return catalog.execute("SELECT builder FROM pillarbox_publication WHERE publication = 'products'")
 
+    def count_events() -> int:
+        return catalog.execute("SELECT COUNT(*) FROM pillarbox_event")[0][0]
+
     with ThreadPoolExecutor(WRITERS + 1) as pool:
         writers = [pool.submit(keep_writing, number) for number in range(WRITERS)]
         writers.append(pool.submit(keep_changing_public_ids))
@@ -85,8 +88,8 @@ def test_the_copy_is_exact_after_random_writes_and_crashes(
                 with Cli(tmp_path).started("relay", "--lease", "2", "--broker-timeout", "1", env=variables) as relay:
                     relay.until(lambda previous=previous: read_builder() != previous)
                     for _ in range(rng.randint(10, 20)):  # A second builder competes, as a paused relay would.
-                        count = len(catalog.events())
-                        wait_until(lambda count=count: len(catalog.events()) > count)
+                        count = count_events()
+                        wait_until(lambda count=count: count_events() > count)
                         catalog.builder.build(Priority.LIVE)
                         items.builder.build(Priority.LIVE)
         finally:
