@@ -14,7 +14,7 @@ import tempfile
 
 import pytest
 
-WORKERS = os.environ.get("PILLARBOX_TEST_WORKERS", "4")
+WORKERS = os.environ.get("PILLARBOX_TEST_WORKERS", "3")
 """More than the cores of a small machine, because many tests wait for a lease, a consumer group or a server."""
 
 PARALLEL = ["-n", WORKERS, "--dist", "worksteal", "--maxfail", "50", "--reduce-matrix"]
