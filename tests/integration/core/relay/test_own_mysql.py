@@ -78,13 +78,15 @@ def test_a_server_that_is_killed_twice_under_load_loses_nothing(
         with harness.load() as load:
             for _ in range(2):
                 wait_for_progress(harness)
+                errors = active_relay.stats.database_errors
                 server.kill()
                 wait_until(lambda: load.lost > 0, 10, "a lost server")
+                # The relay's own retries would hide a short outage.
+                wait_until(lambda errors=errors: active_relay.stats.database_errors > errors, 30, "the relay's error")
                 server.start()
                 load.lost = 0
             wait_for_progress(harness)
         assert_all_published_in_order(harness, broker)
-    assert active_relay.stats.database_errors > 0
     assert active_relay.stats.retried == active_relay.stats.dead == 0
 
 

@@ -1,7 +1,6 @@
 """The relay on a dedicated PostgreSQL server: crashes and a full disk."""
 
 import os
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -46,14 +45,15 @@ def test_a_server_that_crashes_twice_under_load_loses_nothing(
             for _ in range(2):
                 sent = harness.sent()
                 wait_until(lambda sent=sent: harness.sent() > sent + 50, 20, "publishing to continue")
+                lost, errors = load.lost, active_relay.stats.database_errors
                 server.kill()
-                time.sleep(0.5)  # the duration of the outage
+                # The relay's own retries would hide a short outage.
+                wait_until(lambda lost=lost: load.lost > lost, 30, "a failed write")
+                wait_until(lambda errors=errors: active_relay.stats.database_errors > errors, 30, "the relay's error")
                 server.start()
             sent = harness.sent()
             wait_until(lambda: harness.sent() > sent + 50, 20, "publishing to continue")
         wait_until(lambda: harness.waiting() == 0, 30, "all events to be published")
-    assert load.lost > 0
-    assert active_relay.stats.database_errors > 0
     assert find_delivery_problems(harness, broker) == []
 
 
