@@ -102,6 +102,7 @@ def test_statements_that_are_running_when_the_handler_ends_cost_one_attempt(serv
 
 
 @on_each_async_driver
+@pytest.mark.matrix("each_combination")
 def test_handler_does_not_commit_while_a_cancelled_statement_closes_its_connection(service: Service) -> None:
     consumer, steps = service.harness.consumer(database=service.sessions, workers=1), list[Any]()
     is_cancelled, may_close = asyncio.Event(), asyncio.Event()
