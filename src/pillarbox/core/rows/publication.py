@@ -36,6 +36,7 @@ class Declaration:
     name: str
     check_every: float | None = DAY
     triggers: bool = True
+    key: str | None = None
 
     def __post_init__(self) -> None:
         if not re.fullmatch(r"[\w.-]{1,100}", self.name, re.ASCII):  # The name is a literal in SQL.
