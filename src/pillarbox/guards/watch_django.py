@@ -12,6 +12,7 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from django.apps import apps
 from django.db import Error
 from django.db.transaction import TransactionManagementError
 
@@ -50,9 +51,8 @@ class _Watched(WatchedConnection):
         return self._db.connection
 
     def find_engine(self) -> Engine | None:
-        from pillarbox.frameworks.django.transactions import find_engine  # It imports SQLAlchemy.
-
-        return find_engine(self._db)
+        app: Any = apps.get_app_config("pillarbox")  # The Django integration creates the engines.
+        return app.find_engine(self._db)  # type: ignore[no-any-return]
 
     def is_autocommit(self) -> bool:
         return bool(self._db.autocommit)
