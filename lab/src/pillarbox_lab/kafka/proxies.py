@@ -27,7 +27,7 @@ from pillarbox_lab.proxy import FaultProxy
 
 SETUP_HINT: Final = (
     "Give each broker a listener that advertises a port on this machine, and list all of them with "
-    "--kafka-address-map ADVERTISED=REAL,… (docs/guides/fault-injection.md#kafka-through-the-proxy)."
+    "--kafka-address-map ADVERTISED=REAL,… (docs/reference/testing.md#kafka-through-the-proxy)."
 )
 _LOCAL_HOSTS = ("127.0.0.1", "localhost")
 _METADATA_TIMEOUT = 10.0  # seconds
