@@ -19,7 +19,9 @@ THREADS = 6
 @pytest.mark.matrix("once")
 @on_drivers("postgres-psycopg", "mysql-pymysql", "mysql57-pymysql", "mariadb-pymysql")
 @pytest.mark.parametrize(
-    ("keys", "events_per_key", "rounds"), [(1, 3, 30), (2, 1, 30), (3, 80, 3)], ids=["one-key", "two-keys", "large"]
+    ("keys", "events_per_key", "rounds"),
+    [(1, 3, 30), (2, 1, 30), (3, 80, 3), (1, 80, 3)],
+    ids=["one-key", "two-keys", "large", "large-with-one-key"],
 )
 @pytest.mark.parametrize("isolation", ["REPEATABLE READ", "READ COMMITTED"])
 def test_transactions_that_commit_at_the_same_moment_do_not_deadlock(

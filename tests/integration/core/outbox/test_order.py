@@ -265,6 +265,43 @@ def test_mariadb_keeps_the_order_without_skipping_locked_rows(item: Item, level:
     assert not [statement for statement in statements if "SKIP LOCKED" in statement]
 
 
+@on_drivers("mariadb-pymysql")
+@pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ"])
+def test_mariadb_moves_no_event_of_concurrent_transactions_with_different_keys(engine: Engine, level: str) -> None:
+    items = [Item(engine) for _ in range(6)]
+    for item in items:
+        item.overtake()  # The index entry that follows each key is then a committed one.
+
+    with ExitStack() as stack:
+        writers = {item: stack.enter_context(engine.connect()) for item in items}
+        for item, connection in writers.items():
+            item.add(connection.execution_options(isolation_level=level), "mine")
+            item.update(connection, "mine")
+
+        row_ids = [item.row_ids(connection) for item, connection in writers.items()]
+        for connection in writers.values():
+            connection.commit()
+
+        assert [item.row_ids(connection) for item, connection in writers.items()] == row_ids
+
+
+@on_drivers("mariadb-pymysql")
+def test_mariadb_moves_an_event_if_a_locked_one_hides_the_event_that_has_overtaken_it(item: Item) -> None:
+    errors: list[Any] = []
+    with item.engine.connect() as connection, item.engine.connect() as unfinished:
+        item.add(connection, "mine")
+        item.add(unfinished, "rolled back")
+        item.overtake()
+        item.update(connection, "mine")
+        event.listen(item.engine, "handle_error", listener := lambda context: errors.append(context))
+        connection.commit()
+        event.remove(item.engine, "handle_error", listener)
+        unfinished.rollback()
+
+    assert item.queued() == ["other", "mine"]
+    assert errors == []
+
+
 @on_drivers("mysql-pymysql", "mariadb-pymysql")
 def test_events_move_in_a_session_with_safe_updates(item: Item) -> None:
     second = Item(item.engine)

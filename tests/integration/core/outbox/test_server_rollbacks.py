@@ -113,6 +113,18 @@ def add_after_the_error_in_a_savepoint(session: Session, name: str, conflict: Co
     Outbox().add(session, order_created(name), to="orders")
 
 
+def test_the_check_for_overtaken_events_does_not_make_the_server_roll_back(conflict: Conflict) -> None:
+    name = unique_order_name()
+    with conflict.engine.connect() as connection, conflict.engine.connect() as unfinished:
+        Outbox().add(connection, order_created(name), to="orders")
+        Outbox().add(unfinished, order_created(name), to="orders")
+        insert_order(connection, name)
+        connection.commit()
+        unfinished.rollback()
+
+    assert conflict.count(name) == (1, 1)
+
+
 Program = Callable[[Session, str, Conflict], None]
 
 
