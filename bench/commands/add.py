@@ -21,7 +21,7 @@ from bench.runs import Summary
 from bench.servers import find_server, fresh_database
 from bench.tables import Figure, Row, markdown_table
 
-_SCRIPT = Path(__file__).parents[1] / "processes" / "add.py"
+SCRIPT = Path(__file__).parents[1] / "processes" / "add.py"
 _DATABASES = {"postgres": "PostgreSQL", "mysql": "MySQL"}
 _KINDS = {
     "without": "Without Pillarbox",
@@ -53,11 +53,11 @@ def run(options: argparse.Namespace) -> Summary:
             for suffix, python in pythons.items()
         ]
         for *_, url in contenders:
-            _create_tables(url)
+            create_tables(url)
 
         for name, framework, python, url in contenders * options.rounds:
             for side in ("hand-written", "pillarbox"):
-                command = [python, "-P", str(_SCRIPT), url, framework, side, str(options.transactions)]
+                command = [python, "-P", str(SCRIPT), url, framework, side, str(options.transactions)]
                 output = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
                 for kind, result in json.loads(output).items():
                     results.setdefault(name, {}).setdefault(kind, []).append(result)
@@ -72,7 +72,7 @@ def run(options: argparse.Namespace) -> Summary:
     }
 
 
-def _create_tables(url: str) -> None:
+def create_tables(url: str) -> None:
     with create_engine(url, poolclass=NullPool).begin() as connection:
         connection.exec_driver_sql("CREATE TABLE own_outbox (id varchar(36) PRIMARY KEY, body text)")
         connection.exec_driver_sql("CREATE TABLE shop_order (id integer PRIMARY KEY, total integer)")

@@ -134,14 +134,9 @@ RULES: Final = (
 )
 
 
-def _find_hooks(watched: WatchedConnection, name: str) -> tuple[Any, ...]:
-    history = watched.history
-    has_events, has_met_handler = bool(history.calls or history.early_end), bool(history.notes or find_scope())
-    return _select_hooks(name, has_events, has_met_handler, watched.vendor)
-
-
 @cache
 def _select_hooks(name: str, has_events: bool, has_met_handler: bool, vendor: str) -> tuple[Any, ...]:
+    """Each caller computes the arguments itself, because a helper would cost every statement another call."""
     applies = {None: True, "events": has_events, "handler": has_met_handler, "sqlite": vendor == "sqlite"}
     return tuple(hook for rule in RULES if applies[rule.only] and (hook := getattr(rule, name)))
 
@@ -149,7 +144,9 @@ def _select_hooks(name: str, has_events: bool, has_met_handler: bool, vendor: st
 def before_statement(watched: WatchedConnection, statement: Statement, pending: list[After]) -> None:
     """Check and record a statement. Pass ``pending`` to `after_statement`, also if this function raises."""
     history = watched.history
-    for check in (*_find_hooks(watched, "before_statement"), *history.checks, *watched.checks):
+    has_events, has_met_handler = bool(history.calls or history.early_end), bool(history.notes or find_scope())
+    hooks = _select_hooks("before_statement", has_events, has_met_handler, watched.vendor)
+    for check in (*hooks, *history.checks, *watched.checks):
         if after := check(watched, statement):
             pending.append(after)
 
@@ -166,15 +163,20 @@ def after_statement(pending: list[After], error: BaseException | None) -> None:
 
 
 def before_add(watched: WatchedConnection) -> None:
-    for check in _find_hooks(watched, "before_add"):
+    history = watched.history
+    has_events, has_met_handler = bool(history.calls or history.early_end), bool(history.notes or find_scope())
+    hooks = _select_hooks("before_add", has_events, has_met_handler, watched.vendor)
+    for check in hooks:
         check(watched)
 
 
 def before_commit(watched: WatchedConnection) -> None:
     """Raise an error if the transaction must not commit. The caller must then roll back."""
     history = watched.history
+    has_events, has_met_handler = bool(history.calls or history.early_end), bool(history.notes or find_scope())
+    hooks = _select_hooks("before_commit", has_events, has_met_handler, watched.vendor)
     try:
-        for check in (*_find_hooks(watched, "before_commit"), *history.commit_steps):
+        for check in (*hooks, *history.commit_steps):
             check(watched)
     finally:
         history.end("commit")

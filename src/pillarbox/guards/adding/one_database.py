@@ -9,6 +9,7 @@ The transaction on one engine is called a *branch*. Sessions with a single engin
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from functools import partial
 from typing import Final
@@ -32,12 +33,15 @@ class _Branch:
     Args:
         is_new: False if the branch may have run statements before this module was imported. Then each write that the
             server has counted on its connection belongs to the branch.
+        is_alone: No second branch is expected, so no query reads the server's counts in advance. If the event is in
+            another branch after all, the connection's earlier writes count too.
     """
 
-    def __init__(self, watched: WatchedConnection, *, is_new: bool) -> None:
+    def __init__(self, watched: WatchedConnection, *, is_new: bool, is_alone: bool) -> None:
         self.watched = watched
         self.engine: Engine = watched.connection.engine
-        self.writes = WritesSince(watched, None if is_new and watched.vendor != "postgresql" else NO_MARKS)
+        reads_counts = is_new and not is_alone and watched.vendor != "postgresql"
+        self.writes = WritesSince(watched, None if reads_counts else NO_MARKS)
         if not is_new:
             self.writes.start = 0
 
@@ -104,12 +108,23 @@ def track_session(session: Session, just_begun: Connection | None = None) -> boo
     for connection in get_session_connections(transaction):
         watched = watch(connection)
         if not connection.invalidated and all(branch.watched is not watched for branch in branches):
-            branch = _Branch(watched, is_new=connection is just_begun)
+            branch = _Branch(watched, is_new=connection is just_begun, is_alone=_is_only_engine(session, connection))
             branches.append(branch)
             watched.history.checks.append(branch.writes.before_statement)
             watched.history.commit_steps.append(partial(_check_before_first_commit, branches))
             watched.watch_results()
     return True
+
+
+def _is_only_engine(session: Session, connection: Connection) -> bool:
+    """Return True if Flask-SQLAlchemy chooses the session's engines, and has only that of this connection."""
+    module = sys.modules.get("flask_sqlalchemy.session")
+    if module is None or type(session).get_bind is not module.Session.get_bind:
+        return False
+
+    app = sys.modules["flask"].current_app  # It is false outside an application context.
+    engines = app.extensions["sqlalchemy"].engines if app and "sqlalchemy" in app.extensions else {}
+    return list(engines.values()) == [connection.engine]
 
 
 def _check_before_first_commit(branches: list[_Branch], watched: WatchedConnection) -> None:
