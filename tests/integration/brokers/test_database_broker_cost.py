@@ -13,6 +13,7 @@ from pillarbox import Event, Pillarbox, Received
 from pillarbox.brokers.database.sql.topics import Topics
 from pillarbox.core.consumer.running import polling
 from services.waiting import wait_until
+from tests.support.databases.listeners import show_direct_statements
 from tests.support.deadlines import FOREVER
 
 STATEMENTS = {
@@ -59,7 +60,10 @@ def test_a_consumer_stores_the_offsets_of_single_events_together(
         assert topics.subscriptions()[0].waiting == 0
 
 
-def test_postgres_reuses_plans_that_stay_fast_when_the_tables_grow(postgres_url: str) -> None:
+def test_postgres_reuses_plans_that_stay_fast_when_the_tables_grow(
+    postgres_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    show_direct_statements(monkeypatch)
     plans: dict[str, str] = {}
 
     def read_reused_plans(connection: Connection, _cursor: object, sql: str, *_: object) -> None:
@@ -84,3 +88,21 @@ def test_postgres_reuses_plans_that_stay_fast_when_the_tables_grow(postgres_url:
         event.remove(Engine, "after_cursor_execute", read_reused_plans)
     for plan in plans.values():
         assert not re.search(r"Seq Scan|Filter: .*(event_id|key_hash|message_offset)", plan), plan
+
+
+def test_an_event_reaches_its_handler_without_sqlalchemy_executing_its_reads_or_its_append(postgres_url: str) -> None:
+    seen: list[str] = []
+
+    def record(_connection: Connection, _cursor: object, sql: str, *_: object) -> None:
+        seen.extend(text for text in ("e.payload", STATEMENTS["append"], STATEMENTS["fetch"]) if text in sql)
+
+    event.listen(Engine, "after_cursor_execute", record)
+    try:
+        with running_application(postgres_url) as deliver_one:
+            deliver_one()  # The first append creates the topic.
+            seen.clear()
+            deliver_one()
+    finally:
+        event.remove(Engine, "after_cursor_execute", record)
+
+    assert seen == []

@@ -21,6 +21,7 @@ from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.events.message import Message
 from services.waiting import wait_until
 from tests.support.brokers.memory_publisher import MemoryPublisher
+from tests.support.databases.listeners import show_direct_statements
 from tests.support.relay.process_harness import RelayHarness
 from tests.support.relay.running import find_delivery_problems, running, settings
 
@@ -68,8 +69,11 @@ def normalize(statement: str) -> str:
 
 
 @pytest.mark.long
-def test_a_connection_killed_at_each_statement_loses_nothing(harness: RelayHarness, broker: MemoryPublisher) -> None:
+def test_a_connection_killed_at_each_statement_loses_nothing(
+    harness: RelayHarness, broker: MemoryPublisher, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Some messages are rejected, so that the statements for parking, holds and retries run too."""
+    show_direct_statements(monkeypatch)
     broker.answer = reject_occasionally()
     engine = create_own_engine(harness.database.url)
     killer = ConnectionKiller(harness, engine)

@@ -19,6 +19,7 @@ from pillarbox.db.notify import NOTIFY_SQL
 from pillarbox.errors import DatabaseUnavailableError
 from services.waiting import wait_until
 from tests.support.brokers.memory_publisher import MemoryPublisher
+from tests.support.databases.listeners import show_direct_statements
 from tests.support.databases.mysql_sessions import list_other_sessions
 from tests.support.deadlines import FOREVER
 from tests.support.ops.doctor import DoctorHarness
@@ -187,8 +188,9 @@ def test_waiting_for_an_event_is_no_slow_query_and_needs_no_further_privilege(da
 
 
 def test_a_woken_relay_runs_only_its_read_before_it_publishes(
-    database_url: str, engine: Engine, broker: MemoryPublisher, sleeper: Sleeper
+    database_url: str, engine: Engine, broker: MemoryPublisher, sleeper: Sleeper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    show_direct_statements(monkeypatch)
     log: list[str] = []
     real_publish = broker.publish
 

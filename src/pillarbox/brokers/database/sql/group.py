@@ -33,7 +33,7 @@ from pillarbox.brokers.database.sql.topics import (
 )
 from pillarbox.db.dialects import POSTGRES
 from pillarbox.db.expiry_watch import ExpiryWatch
-from pillarbox.db.raw_sql import execute, one_line
+from pillarbox.db.raw_sql import execute, fetch_directly, one_line
 from pillarbox.errors import BrokerError
 from pillarbox.support.text.logs import get_logger
 
@@ -235,7 +235,8 @@ class GroupMember:
             """)
             parameters += self.consumer, self.id
 
-        rows = self._database.query(" UNION ALL ".join(selects), *parameters)
+        sql = " UNION ALL ".join(selects).replace("?", self._database.dialect.placeholder)
+        rows = self._database.read(lambda connection: fetch_directly(connection, sql, tuple(parameters)))
         offsets = {(partition_id, committed, end) for committed, end, partition_id, *_ in rows}
         is_consistent = len(offsets) == len(parts) + len(others)
         for partition_id, committed, end in offsets:

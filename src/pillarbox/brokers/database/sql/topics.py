@@ -26,7 +26,15 @@ from pillarbox.brokers.subscriptions import Destinations, KnownConsumers, Subscr
 from pillarbox.db import clock
 from pillarbox.db.dialects import POSTGRES, Dialect, dialect_of
 from pillarbox.db.notify import IS_ENABLED_SQL
-from pillarbox.db.raw_sql import array_literal, chunked_by_weight, encode_json, execute, fetch, one_line, unnest_sql
+from pillarbox.db.raw_sql import (
+    array_literal,
+    chunked_by_weight,
+    encode_json,
+    execute,
+    fetch_directly,
+    one_line,
+    unnest_sql,
+)
 from pillarbox.errors import BrokerMisconfiguredError, SourceMissingError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import ID
@@ -202,7 +210,7 @@ def append_in_one_statement(connection: Connection, records: Sequence[NewRecord]
         "\n".join(encode_each([record.key for record in records])),
         "\n".join(encode_each([record.headers for record in records])),
     )
-    rows = fetch(connection, sql, parameters)
+    rows = fetch_directly(connection, sql, parameters)
     if not rows:
         return []
 

@@ -10,6 +10,7 @@ from sqlalchemy import event as sqlalchemy_event
 from pillarbox.core.relay.store import Span
 from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import hash_of, partition_of
+from tests.support.databases.listeners import show_direct_statements
 from tests.support.outbox.races import replacing_sql
 from tests.support.outbox.sql_outbox import SqlOutbox
 from tests.support.store.harness import PARTITIONS, event
@@ -71,7 +72,10 @@ def statements(outbox: SqlOutbox) -> Iterator[list[str]]:
     sqlalchemy_event.remove(engine, "before_cursor_execute", listen)
 
 
-def test_a_batch_costs_a_handful_of_statements_however_many_events_it_has(outbox: SqlOutbox) -> None:
+def test_a_batch_costs_a_handful_of_statements_however_many_events_it_has(
+    outbox: SqlOutbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    show_direct_statements(monkeypatch)
     outbox.add([event(key="one") for _ in range(1_000)])
     relay = outbox.relay()
     with statements(outbox) as executed:

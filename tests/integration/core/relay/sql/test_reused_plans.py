@@ -13,6 +13,7 @@ from sqlalchemy import event as sqlalchemy_event
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.core.relay.store import Span
 from pillarbox.db.connections.engines import create_own_engine
+from tests.support.databases.listeners import show_direct_statements
 from tests.support.outbox.sql_outbox import SqlOutbox
 from tests.support.store.harness import ManualRelay
 from tests.support.store.harness import event as message
@@ -21,8 +22,11 @@ BATCH = 200
 
 
 @pytest.mark.parametrize("statistics", ["SELECT 1", "ANALYZE"], ids=["no statistics", "analyzed"])
-def test_a_plan_for_a_nearly_empty_outbox_looks_up_each_event_by_its_id(postgres_url: str, statistics: str) -> None:
+def test_a_plan_for_a_nearly_empty_outbox_looks_up_each_event_by_its_id(
+    postgres_url: str, statistics: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """PostgreSQL keeps that plan. If it compared each ready row with every event, a later backlog would be slow."""
+    show_direct_statements(monkeypatch)
     engine = create_own_engine(postgres_url)
     with closing(SqlOutbox(postgres_url)) as outbox, closing(SqlStore(engine, relay_id="a", lease=600.0)) as store:
         ManualRelay(store, 600.0).enter()
