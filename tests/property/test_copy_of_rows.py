@@ -104,5 +104,6 @@ def test_the_copy_is_exact_after_random_writes_and_crashes(
     assert catalog.rows()
     items.check()  # This finds MySQL's TRUNCATE.
     items.assert_exact()
+    items.assert_exact(str.upper)
     assert items.events()
     catalog.engine.dispose()

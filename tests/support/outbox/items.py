@@ -3,7 +3,7 @@
 import json
 import random
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 from sqlalchemy import Engine, String, text
@@ -43,17 +43,19 @@ def create_to_event(deletion=("public_id",), key=lambda item: item.public_id, ag
 
 
 def write(rng: random.Random, dialect: str) -> str:
-    """Return a statement that changes, swaps or reuses keys."""
+    """Return a statement that changes, swaps, reuses or hides IDs."""
     key, (first, second) = rng.randrange(len(IDS)), rng.sample(IDS, 2)
     if rng.random() < 0.03:
         return "DELETE FROM items" if dialect == "sqlite" else "TRUNCATE items"
 
-    swap = f"CASE public_id WHEN '{first}' THEN '{second}' WHEN '{second}' THEN '{first}' ELSE public_id END"
-    is_free = f"NOT EXISTS (SELECT 1 FROM items WHERE id = {key} OR public_id = '{first}')"
+    swap = f"CASE UPPER(public_id) WHEN '{first}' THEN '{second}' WHEN '{second}' THEN '{first}' ELSE public_id END"
+    is_free = f"NOT EXISTS (SELECT 1 FROM items WHERE id = {key} OR UPPER(public_id) = '{first}')"
     insert = f"INSERT INTO items SELECT {key}, '{first}', {rng.randrange(9)} FROM (SELECT 1) AS one WHERE {is_free}"
     others = [
         f"UPDATE items SET public_id = {swap}",
         f"UPDATE items SET public_id = '{first}{key}' WHERE id = {key}",
+        f"UPDATE items SET public_id = {rng.choice(['LOWER', 'UPPER'])}(public_id) WHERE id = {key}",
+        f"UPDATE items SET stock = -1 - stock WHERE id = {key}",
         f"UPDATE items SET stock = stock + 1 WHERE id >= {key}",
         f"DELETE FROM items WHERE id = {key}",
     ]
@@ -66,9 +68,9 @@ class Items:
         Item.__table__.create(engine, checkfirst=True)
         self.declare(**options)
 
-    def declare(self, to_event: Callable | None = None, depends_on: Sequence = (), **options: Any) -> None:
+    def declare(self, to_event: Callable | None = None, copy_key: str | None = "public_id", **options: Any) -> None:
         box = Pillarbox(self.engine, broker="database", routes=catalog.ROUTES)
-        box.publish(Item, to_event or create_to_event(**options), depends_on=depends_on)
+        box.publish(Item, to_event or create_to_event(**options), key=copy_key)
         box.install()
         self.builder = catalog.create_builder(box, self.engine)
 
@@ -82,17 +84,20 @@ class Items:
         with self.engine.connect() as connection:
             return dict(connection.execute(text("SELECT public_id, stock FROM items WHERE stock >= 0")).all())
 
-    def assert_exact(self) -> None:
-        """Only the events of one ordering key keep their order, so apply the keys in both directions."""
+    def assert_exact(self, collate: Callable[[str], str] = str) -> None:
+        """Only the events of one ordering key keep their order, so apply the keys in both directions.
+
+        The copy takes IDs for equal if `collate` returns the same for them.
+        """
         self.builder.build_all()
         by_key = defaultdict(list)
         for key, *event in self.events():
             by_key[key].append(event)
 
         for keys in (by_key, reversed(by_key)):
-            newest = {values["public_id"]: (kind, values) for key in keys for kind, values in by_key[key]}
+            newest = {collate(values["public_id"]): (kind, values) for key in keys for kind, values in by_key[key]}
             copy = {each: values["stock"] for each, (kind, values) in newest.items() if kind == "item.changed"}
-            assert copy == self.rows()
+            assert copy == {collate(each): stock for each, stock in self.rows().items()}
 
     def check(self) -> None:
         list(self.builder.check())
@@ -103,5 +108,5 @@ def __getattr__(name: str) -> Pillarbox:
         raise AttributeError(name)
 
     box = catalog.box
-    box.publish(Item, create_to_event())
+    box.publish(Item, create_to_event(), key="public_id")
     return box

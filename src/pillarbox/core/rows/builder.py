@@ -186,7 +186,7 @@ class Builder:
 
         forced = set(map(parse, values_by_source[FORCED_ROW])) if keys else set()
         ledger = Ledger(self.database, self.publication, tables)
-        differences = ledger.compare(list(keys), forced=forced, is_live=priority is Priority.LIVE)
+        differences = ledger.compare(list(keys), forced=forced)
         self._record_failure(tables, priority, FORCED_ROW if forced else ROW, differences.failures)
         ledger.apply(differences)
         self.counts.update(changed=len(differences.changes), deleted=len(differences.deletions))

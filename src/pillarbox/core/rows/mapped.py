@@ -11,6 +11,7 @@ from uuid import UUID
 from weakref import WeakValueDictionary
 
 from sqlalchemy import Column, Connection, Dialect, Engine, Table, event, inspect, select, types
+from sqlalchemy.engine import ChunkedIteratorResult, CursorResult
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.orm import Load, Mapper, Session, make_transient_to_detached, raiseload, with_polymorphic
 from sqlalchemy.sql import expression, visitors
@@ -34,6 +35,7 @@ from pillarbox.events.event import Event
 declared_models: Final = WeakValueDictionary[int, "MappedModels"]()
 """Each application that publishes a model, the newest last. `pillarbox.testing` builds their events."""
 
+_MOVE_LISTENER: Final = "Attach that do_orm_execute listener to your sessionmaker instead of the class Session."
 _TIMEOUTS: Final = Timeouts(statement=300, lock=60, idle=60)
 
 
@@ -135,7 +137,9 @@ class MappedPublication(Publication):
         self._mapper: Mapper[Any] = inspect(declaration.model)
         self._key_column = self._get_primary_key(self._mapper)
         self._attribute = self._mapper.get_property_by_column(self._key_column).key
+        self.shares_table = self._mapper.inherits is not None
         self.key_attributes = [self._attribute]
+        self.unique_attributes = [name for name, each in self._mapper.columns.items() if getattr(each, "unique", False)]
         self._entity = with_polymorphic(declaration.model, "*")
         self._loads = {"": (self._mapper, Load(self._entity))}  # By the lookup and a dot.
         self._unloaded: dict[str, tuple[set[str], list[str]]] = {}  # The tables or the lookup that each one needs.
@@ -155,6 +159,7 @@ class MappedPublication(Publication):
                 )
         for prefix, (mapper, option) in self._loads.items():
             self._forbid_undeclared(prefix, mapper, option)
+        self.verify()
 
     def _declare(self, lookup: str) -> None:
         mapper = self._mapper
@@ -252,12 +257,7 @@ class MappedPublication(Publication):
     def read_keys(self, connection: Connection, after: Any, limit: int) -> list[Any]:
         key = getattr(self._entity, self._attribute)
         query = select(key).order_by(key).limit(limit)
-        keys = list(connection.scalars(query if after is None else query.where(key > after)))
-        if keys and self.parse_key(str(keys[0])) != keys[0]:
-            raise ConfigError(
-                f"The type of {self._key_column} changes the text of its values.", fix="Use a plain type."
-            )
-        return keys
+        return list(connection.scalars(query if after is None else query.where(key > after)))
 
     def find_keys(self, connection: Connection, keys: Sequence[Any]) -> list[Any]:
         key = getattr(self._entity, self._attribute)
@@ -266,13 +266,13 @@ class MappedPublication(Publication):
     @contextmanager
     def load(self, connection: Connection, keys: Sequence[Any]) -> Iterator[dict[Any, Any]]:
         query = select(self._entity).where(getattr(self._entity, self._attribute).in_(keys)).options(*self._options)
-        with Session(connection, autoflush=False, join_transaction_mode="rollback_only") as session:
+        with _BuilderSession(connection, autoflush=False, join_transaction_mode="rollback_only") as session:
             rows = {getattr(row, self._attribute): row for row in session.scalars(query).unique()}
             missing = [key for key in keys if key not in rows]
             if missing and set(self.find_keys(connection, missing)) - rows.keys():  # A new row passes the next try.
                 raise ConfigError(
                     f"A listener of all sessions hides rows of {self.name}, which would be published as deleted.",
-                    fix="Attach that do_orm_execute listener to your sessionmaker instead of the class Session.",
+                    fix=_MOVE_LISTENER,
                 )
 
             event.listen(session, "do_orm_execute", _note_column_load)
@@ -288,28 +288,47 @@ class MappedPublication(Publication):
         own = context.execution_options.get("pillarbox_own_tables", ())
         self._tables_read |= {TEXTUAL_SQL} if statement is None else _find_tables(statement, own)
 
-    def describe(self, row: Any, *, deleted: bool) -> object:
+    def read(self, row: Any, function: Callable[..., object], *arguments: object) -> object:
         self._tables_read.clear()
         try:
-            returned = self.declaration.to_event(row, deleted)
+            returned = function(row, *arguments)
         except InvalidRequestError as error:  # The message of `raiseload` names the attribute.
             for name, needed in self._unloaded.items():
                 if name in str(error):
                     raise self.refuse_undeclared(*needed) from error
             raise
 
-        if self._tables_read and (tables := self.record_query(self._tables_read)):
+        if self._tables_read and (tables := self.find_unwatched(self._tables_read)):
             raise self.refuse_undeclared(tables)
         return returned
 
-    def describe_deleted(self, key: Any) -> object:
-        if self._mapper.inherits is not None:  # Only the ledger knows which of the table's keys are this class's.
-            raise LookupError("The key may belong to another class.")
-
+    @contextmanager
+    def create_deleted_row(self, key: Any, on_read: Callable[..., Any]) -> Iterator[Any]:
         row = self._mapper.class_manager.new_instance()
         inspect(row).dict[self._attribute] = key
-        make_transient_to_detached(row)  # Reading any other attribute now raises an error.
-        return self.declaration.to_event(row, True)
+        make_transient_to_detached(row)  # Reading any other attribute now needs the session's connection.
+        with Session(autoflush=False) as session:
+            session.get_bind = on_read  # type: ignore[method-assign]
+            session.add(row)
+            try:
+                yield row
+            except InvalidRequestError:  # A relationship with lazy="raise".
+                on_read()
+
+
+class _BuilderSession(Session):
+    """A class of its own, so that its listener can run before those of all sessions."""
+
+
+@event.listens_for(_BuilderSession, "do_orm_execute", insert=True)
+def _refuse_cached_result(state: Any) -> Any:
+    result = state.invoke_statement()
+    if not isinstance(result, ChunkedIteratorResult | CursorResult):  # Only these read from a cursor.
+        raise ConfigError(
+            "A listener of all sessions answers queries itself, as a cache does.",
+            fix=_MOVE_LISTENER,
+        )
+    return result
 
 
 def _note_column_load(state: Any) -> None:

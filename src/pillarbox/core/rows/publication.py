@@ -5,12 +5,13 @@ from __future__ import annotations
 import inspect
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, NoReturn, Protocol
 
-from pillarbox.errors import ConfigError, UndeclaredDependencyError
+from pillarbox.errors import ConfigError, UndeclaredDependencyError, UnpublishableWriteError
+from pillarbox.support.text.logs import get_logger
 
 if TYPE_CHECKING:  # Every Django process imports this module, so it must not import SQLAlchemy.
     from sqlalchemy import Connection
@@ -21,9 +22,12 @@ if TYPE_CHECKING:  # Every Django process imports this module, so it must not im
     from pillarbox.events.destination import To
     from pillarbox.events.event import Event
 
+log = get_logger("pillarbox.rows")
+
 DAY: Final = 86_400.0
 TEXTUAL_SQL: Final = "textual SQL"
 """Stands for the tables of a statement that Pillarbox cannot check."""
+_SAMPLE_KEY: Final = "1".zfill(32)  # This is an integer, a text and a UUID.
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +55,10 @@ class Declaration:
             raise self.refuse("Without triggers, only checks find its changes. Set check_every.")
         if self.check_every is not None and not (isinstance(self.check_every, int | float) and self.check_every > 0):
             raise self.refuse("Set check_every to a positive number of seconds, or to None.")
+        if self.key is not None:
+            attribute = inspect.getattr_static(self.model, str(self.key), None)
+            if attribute is None or inspect.isfunction(attribute):
+                raise self.refuse(f"It has no column or property {self.key!r}. Pass the name of one as key.")
 
     def refuse(self, fix: str) -> ConfigError:
         return ConfigError(f"The model {self.model.__name__} cannot be published.", fix=fix)
@@ -73,22 +81,24 @@ class Publication(ABC):
         ORDERS_BY_AGGREGATE: Whether an event's aggregate is its default ordering key, as it is in ``add``.
         key: The primary key.
         key_attributes: The attributes in which a row has it.
+        unique_attributes: The other attributes that can identify a row.
+        shares_table: Whether the table also has rows of other classes.
         paths: The joins from the model's table to each related table that ``to_event`` reads.
         whole_tables: The primary keys of the tables that it reads without a relation.
-        whole_table_reads: A counter that grows whenever ``to_event`` queries one of those tables.
     """
 
     ORDERS_BY_AGGREGATE: ClassVar[bool]
     DATABASE_ERRORS: ClassVar[tuple[type[Exception], ...]]
     key: KeyColumn
     key_attributes: list[str]
+    unique_attributes: list[str]
+    shares_table = False
 
     def __init__(self, declaration: Declaration) -> None:
         self.declaration = declaration
         self.name = declaration.name
         self.paths: list[Path] = []
         self.whole_tables: list[KeyColumn] = []
-        self.whole_table_reads = 0
 
     @abstractmethod
     def parse_key(self, text: str) -> Any:
@@ -104,34 +114,67 @@ class Publication(ABC):
 
     @abstractmethod
     def load(self, connection: Connection, keys: Sequence[Any]) -> AbstractContextManager[dict[Any, Any]]:
-        """Yield the existing rows by key, with their relations. The next two methods work only in that block."""
+        """Yield the existing rows by key, with their relations. `read` works only in that block."""
 
     @abstractmethod
-    def describe(self, row: Any, *, deleted: bool) -> object:
-        """Call ``to_event``, and refuse if it reads something that is not declared."""
+    def read(self, row: Any, function: Callable[..., object], *arguments: object) -> object:
+        """Call a function such as ``to_event`` with a row, and refuse if it reads something that is not declared."""
 
     @abstractmethod
+    def create_deleted_row(self, key: Any, on_read: Callable[..., object]) -> AbstractContextManager[Any]:
+        """Yield a row that has only its primary key. In the block, reading any other data calls ``on_read``."""
+
     def describe_deleted(self, key: Any) -> object:
-        """Call ``to_event`` for a row that has only its primary key. Raise an exception if it reads more."""
+        """Call ``to_event`` for a row that has only its primary key. Raise an error if it reads more."""
+        refusals = []
 
-    @contextmanager
-    def replacing_key(self, row: Any, text: str) -> Iterator[None]:
-        """Give a loaded row another primary key for the block, unnoticed by its ORM."""
-        own = {name: vars(row)[name] for name in self.key_attributes}
-        vars(row).update(dict.fromkeys(own, self.parse_key(text)))
+        def refuse(*_: object, **__: object) -> NoReturn:
+            refusals.append(self._refuse_missing_key())
+            raise refusals[0]
+
         try:
-            yield
+            with self.create_deleted_row(key, refuse) as row:
+                return self.declaration.to_event(row, True)
         finally:
-            vars(row).update(own)
+            if refusals:  # `to_event` may have caught or wrapped the error.
+                raise refusals[0]
+
+    def _refuse_missing_key(self) -> Exception:
+        if self.declaration.key is not None:
+            return UnpublishableWriteError(
+                "Its last event is older than the declared key, so the ledger lacks its deletion event.",
+                fix="Run `pillarbox resync` once with the earlier to_event.",
+            )
+
+        public_id = next(iter(self.unique_attributes), "public_id")
+        return self.declaration.refuse(
+            "Its deletion event reads more than the primary key, so declare by which attribute the copy knows a row."
+            f' Add key="{self.key_attributes[0]}" to publish() for the primary key, or name a public ID, as in'
+            f' key="{public_id}". With the mixin, set publish_key.'
+        )
+
+    def verify(self, *keys: Any) -> None:
+        """Raise PB-001 if the model's key or its missing ``key`` would leave a copy wrong. The default is a sample."""
+        try:
+            keys = keys or (self.parse_key(_SAMPLE_KEY),)
+            for key in keys:
+                self.require_stable_text(key)
+            if self.declaration.key is None:
+                self.describe_deleted(keys[0])
+        except ConfigError:
+            raise
+        except Exception as error:  # noqa: BLE001 - If a real deletion fails like this, its row reports the error.
+            log.debug("a trial deletion of %s has failed: %r", self.name, error)
+
+    def require_stable_text(self, key: Any) -> None:
+        """Raise PB-001 unless the key's text leads back to it. Otherwise an existing row could count as deleted."""
+        with suppress(Exception):  # The user's type can raise anything.
+            if self.parse_key(str(key)) == key:
+                return
+        raise self.declaration.refuse(f"The type of {self.key.name} changes the text of its values. Use a plain type.")
 
     def find_unwatched(self, tables: set[str]) -> set[str]:
         return tables - {column.table for column in self.whole_tables}
-
-    def record_query(self, tables: set[str]) -> set[str]:
-        """Note that ``to_event`` has queried these tables, and return those that are not declared."""
-        unwatched = self.find_unwatched(tables)
-        self.whole_table_reads += len(tables - unwatched)
-        return unwatched
 
     def refuse_undeclared(self, tables: Collection[str], lookups: Sequence[str] = ()) -> UndeclaredDependencyError:
         """Return PB-211 for a ``to_event`` that has queried these tables, and followed these relations."""

@@ -5,8 +5,9 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final
+from uuid import uuid4
 
 from pillarbox.support.process.dependencies import private_api
 
@@ -46,6 +47,28 @@ def use_begin_mode(db: Any, mode: str | None) -> Iterator[None]:
         yield
     finally:
         del db._start_transaction_under_autocommit
+
+
+@contextmanager
+def making_queries_unique(db: Any) -> Iterator[None]:
+    """End each SELECT of this connection with a random comment, so that no cache of queries has its result."""
+    with private_api("Django", "read published rows past a cache of queries"):
+        find_compiler = db.ops.compiler
+
+    db.ops.compiler = lambda name: _add_comment(find_compiler(name)) if name == "SQLCompiler" else find_compiler(name)
+    try:
+        yield
+    finally:
+        db.ops.compiler = find_compiler
+
+
+@lru_cache
+def _add_comment(compiler: Any) -> type:
+    def as_sql(self: Any, *arguments: Any, **options: Any) -> tuple[str, Any]:
+        sql, parameters = compiler.as_sql(self, *arguments, **options)
+        return sql and f"{sql} /* {uuid4().hex} */", parameters
+
+    return type(compiler.__name__, (compiler,), {"as_sql": as_sql})
 
 
 class _DefaultManagersCache(dict[str, Any]):

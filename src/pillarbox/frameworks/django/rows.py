@@ -6,7 +6,8 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final
+from uuid import UUID
 
 import django
 import django.conf
@@ -30,7 +31,7 @@ from pillarbox.events.event import Event
 from pillarbox.frameworks.django import conf, outbox
 from pillarbox.frameworks.django.changes import list_declarations
 from pillarbox.frameworks.django.primary_reads import reading_from_primary
-from pillarbox.frameworks.django.private_django import reserve_prefetched_rows
+from pillarbox.frameworks.django.private_django import making_queries_unique, reserve_prefetched_rows
 from pillarbox.frameworks.django.transactions import borrow_connection
 from pillarbox.support.text.logs import get_logger
 
@@ -172,7 +173,7 @@ class _DjangoDatabase:
         if is_outermost and django.conf.settings.DEBUG:  # Django would keep the text of thousands of large statements.
             reset_queries()
 
-        with transaction.atomic(self._alias), reading_from_primary():
+        with transaction.atomic(self._alias), reading_from_primary(), making_queries_unique(db):
             with db.cursor() as cursor:
                 for statement in begin_sql(db.vendor) if is_outermost else ():
                     cursor.execute(statement)
@@ -200,11 +201,12 @@ class _ModelPublication(Publication):
         self._plain_lookups: list[str] = []  # Those that Django must load without a custom QuerySet.
         self._undeclared: dict[str, str] = {}  # The relation whose query has read each table, or an empty string.
         self._read_in_advance: dict[str, str] = {}
-        self._is_row_deleted = False
         self._model_tables = {_split_table(each)[1] for each in apps.get_models(include_auto_created=True)}
 
         meta = self._model._meta
-        self.key_attributes = [field.attname for field in meta.concrete_fields if field.primary_key]
+        self.key_attributes = [*(field.attname for field in meta.concrete_fields if field.primary_key), "pk"]
+        self.unique_attributes = [each.attname for each in meta.concrete_fields if each.unique and not each.primary_key]
+        self._key_field = _find_target(meta.pk)
         self.key = self._describe_column(meta.pk)
         self.paths += self._join_parents(self._model)
         for dependency in declaration.depends_on:
@@ -217,6 +219,7 @@ class _ModelPublication(Publication):
                 raise declaration.refuse(
                     f'depends_on has {dependency!r}. Name each relation, such as "items__product".'
                 )
+        self.verify()
 
     def _declare(self, lookup: str) -> None:
         model = self._model
@@ -271,7 +274,15 @@ class _ModelPublication(Publication):
         return KeyColumn(table, field.column, isinstance(target, models.IntegerField), schema)
 
     def parse_key(self, text: str) -> Any:
-        return self._model._meta.pk.to_python(text)
+        field = self._key_field
+        if not hasattr(field, "from_db_value"):
+            return field.to_python(text)
+
+        try:  # A marker has the column's value.
+            stored = int(text) if self.key.is_integer else UUID(text) if _is_uuid(field) else text
+        except ValueError:  # The ledger has the converted one, such as "prod_7".
+            return field.to_python(text)
+        return field.from_db_value(stored, field.cached_col, connections[self._alias])
 
     def read_keys(self, connection: Connection, after: Any, limit: int) -> list[Any]:
         return _read_keys(self._all_rows(), after, limit)
@@ -312,21 +323,18 @@ class _ModelPublication(Publication):
 
     def _record_query(self, execute: Any, sql: str, *arguments: Any) -> Any:
         """Note the tables that a query reads more often than the relation that it names explains."""
-        if self._is_row_deleted:
-            _refuse_read()
-
         names = (quoted or plain for quoted, plain in _TABLE_IN_QUERY.findall(sql))
         counts = Counter(name for name in names if name in self._model_tables) or Counter([TEXTUAL_SQL])
         start = ""
         for start in _RELATION_IN_QUERY.findall(sql):
             for lookup, (_, tables) in self._relations.items():
                 counts -= Counter(tables if f"{lookup}__".startswith(f"{start}__") else ())
-        self._undeclared |= dict.fromkeys(self.record_query(counts.keys() - {_CONTENT_TYPES}), start)
+        self._undeclared |= dict.fromkeys(self.find_unwatched(counts.keys() - {_CONTENT_TYPES}), start)
         return execute(sql, *arguments)
 
-    def describe(self, row: Any, *, deleted: bool) -> object:
+    def read(self, row: Any, function: Callable[..., object], *arguments: object) -> object:
         self._undeclared = dict(self._read_in_advance)
-        returned = self.declaration.to_event(row, deleted)
+        returned = function(row, *arguments)
         if self._undeclared:
             raise self._suggest_relations(row, dict(self._undeclared))
         return returned
@@ -362,14 +370,13 @@ class _ModelPublication(Publication):
                     yield lookup, related._meta.db_table
                     yield from self._list_followed(related, f"{lookup}__", [*visited, related])
 
-    def describe_deleted(self, key: Any) -> object:
-        self._is_row_deleted = True
-        try:
-            row = self._model.from_db(self._alias, self.key_attributes, [key] * len(self.key_attributes))
-            row.refresh_from_db = _refuse_read  # Django calls it to load a deferred field.
-            return self.declaration.to_event(row, True)
-        finally:
-            self._is_row_deleted = False
+    @contextmanager
+    def create_deleted_row(self, key: Any, on_read: Callable[..., Any]) -> Iterator[Any]:
+        names = self.key_attributes[:-1]  # "pk" is not a field.
+        row = self._model.from_db(self._alias, names, [key] * len(names))
+        row.refresh_from_db = on_read  # Django calls it to load a deferred field.
+        with reading_from_primary(), connections[self._alias].execute_wrapper(on_read):
+            yield row
 
 
 def _split_table(model: Any) -> tuple[str | None, str]:
@@ -389,10 +396,6 @@ def _is_uuid(field: Any) -> bool:
 def _is_from_library(field: Any) -> bool:
     """Return True for a many-to-many field such as django-taggit's, whose manager may refuse a custom QuerySet."""
     return bool(field.many_to_many) and not isinstance(field, models.ManyToManyField | models.ManyToManyRel)
-
-
-def _refuse_read(*_: object, **__: object) -> NoReturn:
-    raise LookupError("The row is deleted, so only its primary key can be read.")
 
 
 def _find_relations(model: Any) -> dict[str, Any]:

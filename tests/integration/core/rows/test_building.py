@@ -6,12 +6,12 @@ from collections.abc import Callable
 from uuid import UUID, uuid4
 
 import pytest
-from sqlalchemy import CHAR, Date, Enum, String, TypeDecorator, Uuid, event, func, insert, select, text
+from sqlalchemy import CHAR, Date, Enum, Integer, String, TypeDecorator, Uuid, event, func, insert, select, text
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, object_session, with_loader_criteria
 
 from pillarbox import Event, Pillarbox, PillarboxError
-from pillarbox.db.markers import Priority
+from pillarbox.db.markers import FORCED_ROW, Priority
 from pillarbox.testing import OutboxRecorder
 from services.waiting import wait_until
 from tests.support.databases.migrations import on_databases
@@ -69,17 +69,64 @@ def test_an_unchanged_row_adds_no_event(catalog: Catalog) -> None:
     assert len(catalog.events()) == 2
 
 
-@pytest.mark.parametrize(("event_type", "events"), [("changed", 4), ("deleted", 4), ("viewed", 3)])
-def test_a_state_that_other_code_has_published_between_two_builds_is_replaced(
-    catalog: Catalog, event_type: str, events: int
-) -> None:
-    """The previous release adds an event with each write."""
-    with catalog.engine.begin() as connection:
-        connection.execute(text("UPDATE products SET name = 'brief' WHERE id = 1"))
-        catalog.box.add(connection, Event({"name": "brief"}, type=event_type, aggregate=("product", 1)), to="rows")
-    catalog.execute("UPDATE products SET name = 'lamp' WHERE id = 1")
-    catalog.builder.build_all()
-    assert len(catalog.events()) == events
+@on_databases("sqlite")
+def test_a_forced_row_that_fails_once_is_still_published(create_catalog: Callable[..., Catalog]) -> None:
+    errors = []
+
+    def fail_once(product: Product, deleted: bool) -> Event:
+        if errors and not deleted:
+            raise errors.pop()
+        return to_event(product, deleted)
+
+    catalog = create_catalog(fail_once)
+    insert_products(catalog, range(1, 2))
+    catalog.assert_exact()
+
+    errors.append(TimeoutError())
+    with catalog.builder.lock() as tables:
+        tables.mark(Priority.BACKFILL, FORCED_ROW, ["1"])
+    catalog.assert_exact()
+    assert (errors, len(catalog.events())) == ([], 2)
+
+
+@on_databases("sqlite")
+def test_oversized_rows_fail_in_one_batch(create_catalog: Callable[..., Catalog]) -> None:
+    def describe_at_length(product: Product, deleted: bool) -> Event:
+        return Event("" if deleted else "x" * 1000 * (product.id % 2), type="changed")
+
+    catalog = create_catalog(describe_at_length, box_options={"max_payload_bytes": 1000})
+    insert_products(catalog, range(100))
+    statements = []
+    event.listen(catalog.engine, "before_cursor_execute", lambda *arguments: statements.append(arguments[2]))
+    catalog.builder.build(Priority.LIVE)
+
+    assert catalog.builder.counts == Counter(changed=50, failed=50)
+    assert catalog.builder.last_failure[1].code == "PB-012"
+    assert len(statements) < 50
+
+
+@on_databases("sqlite")
+@pytest.mark.parametrize("cached", [Product, Review])
+def test_a_cache_of_all_sessions_is_refused_until_it_is_removed(catalog: Catalog, cached: type) -> None:
+    results = []
+
+    def answer_from_cache(state):
+        if state.bind_mapper.class_ is not cached:
+            return None
+        if not results:
+            results.append(state.invoke_statement().freeze())
+        return results[0]()
+
+    catalog.execute("UPDATE products SET name = 'new'")
+    event.listen(Session, "do_orm_execute", answer_from_cache)
+    try:
+        catalog.builder.build_all()
+    finally:
+        event.remove(Session, "do_orm_execute", answer_from_cache)
+
+    assert "as a cache does" in catalog.builder.last_failure[1].message
+    assert len(catalog.events()) == 2
+    catalog.assert_exact()
 
 
 @pytest.mark.matrix("once")
@@ -169,7 +216,7 @@ def test_an_undeclared_read_is_refused_with_the_exact_declaration(create_catalog
         (count_reviews, "[<the model of reviews>]", []),
     ]
     for key, (function, expected, declared) in enumerate(cases):
-        catalog = create_catalog(function, depends_on=declared)
+        catalog = create_catalog(function, key="id", depends_on=declared)
         insert_products(catalog, range(key, key + 1))
         catalog.builder.build_all()
         _, error = catalog.builder.last_failure
@@ -275,7 +322,7 @@ def declare(url: str, key_type: object):
     engine = open_engine(url)
     box = Pillarbox(engine, broker="database", routes=ROUTES)
     box.tables(Base.metadata)
-    box.publish(Item, lambda item, deleted: Event(item.public_id, type="deleted" if deleted else "changed"))
+    box.publish(Item, lambda item, deleted: Event(item.public_id, type="deleted" if deleted else "changed"), key="id")
     return engine, box, Item
 
 
@@ -297,8 +344,62 @@ def test_each_key_type_works_and_a_deletion_keeps_other_columns(
     with recorder.listening(), engine.begin() as connection:
         connection.execute(text("DELETE FROM items"))
     deletion = recorder.one("deleted")
-    assert (deletion.payload, deletion.key) == ("A-1", f"items:{key}")
+    assert (deletion.payload, deletion.key) == ("A-1", "it's 5%?\\ e" if isinstance(key, str) else f"items:{key}")
     item_class.metadata.drop_all(engine)
+    engine.dispose()
+
+
+@pytest.mark.matrix("each_case_and_database")
+def test_a_primary_key_that_changes_only_its_case_is_deleted_under_its_old_name(database_url: str) -> None:
+    engine, box, item_class = declare(database_url, String(20))
+    item_class.metadata.create_all(engine)
+    builder = create_builder(box, engine)
+    builder.build_all()
+    for statement in ("INSERT INTO items VALUES ('abc', 'old')", "UPDATE items SET id = 'ABC', public_id = 'new'"):
+        with engine.begin() as connection:
+            connection.execute(text(statement))
+        builder.build_all()
+
+    with engine.connect() as connection:
+        events = connection.execute(text("SELECT event_key, event_type FROM pillarbox_event ORDER BY id")).all()
+    engine.dispose()
+    assert events == [("abc", "changed"), ("abc", "deleted"), ("abc", "changed")]
+
+
+@on_databases("mysql")
+def test_a_primary_key_that_would_share_an_entry_of_the_ledger_fails(database_url: str) -> None:
+    engine, box, item_class = declare(database_url, String(20, collation="utf8mb4_0900_bin"))
+    item_class.metadata.create_all(engine)
+    builder = create_builder(box, engine)
+    builder.build_all()
+    for statement, expected in (
+        ("INSERT INTO items VALUES ('a', ''), ('b', ''), ('b ', '')", Counter(changed=2, failed=1)),
+        ("INSERT INTO items VALUES ('a ', '')", Counter(failed=1)),
+        ("DELETE FROM items WHERE id LIKE '% '", Counter()),
+        ("UPDATE items SET id = 'a ' WHERE id = 'a'", Counter(changed=1, deleted=1)),
+        ("DELETE FROM items", Counter(deleted=2)),
+    ):
+        builder.counts.clear()
+        with engine.begin() as connection:
+            connection.execute(text(statement))
+        builder.build_all([Priority.LIVE])
+        assert builder.counts == expected, statement
+    engine.dispose()
+
+
+class Shifted(TypeDecorator):
+    impl = Integer
+    cache_ok = True
+
+    def process_result_value(self, value, dialect):
+        return value + 1000
+
+
+@on_databases("sqlite")
+def test_a_key_whose_text_leads_to_another_row_is_refused(database_url: str) -> None:
+    engine, box, _ = declare(database_url, Shifted)
+    with pytest.raises(PillarboxError, match="changes the text of its values"):
+        box.install()
     engine.dispose()
 
 

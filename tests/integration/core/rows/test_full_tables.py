@@ -3,6 +3,7 @@
 import pytest
 from sqlalchemy import create_engine, insert, text
 
+from pillarbox import Event
 from pillarbox.db.markers import Priority
 from pillarbox.db.triggers import digest
 from pillarbox.ops.sql.publications import read_publications
@@ -39,33 +40,31 @@ def test_each_statement_reads_a_bounded_number_of_rows(catalog: Catalog) -> None
 
 
 @pytest.mark.matrix("each_case_on_mysql_and_postgres")
-def test_unchanged_rows_with_one_ordering_key_read_its_events_once(database_url: str) -> None:
-    engine = open_engine(database_url)
-    items = Items(engine, deletion=("id",), key=lambda _: "tenant")
-    with engine.begin() as connection:
-        connection.execute(insert(Item), [{"id": key, "public_id": "", "stock": 0} for key in range(200)])
-    items.builder.build_all()
-    items.execute("UPDATE items SET stock = 0")
+def test_an_unchanged_row_reads_none_of_its_keys_events(catalog: Catalog) -> None:
+    with catalog.engine.begin() as connection:
+        catalog.box.add_all(connection, [Event({}, type="sold", key="1")] * (MAX_ROWS + 1), to="rows")
+    catalog.execute("UPDATE products SET name = name")
 
-    engine.dispose()
-    admin = create_engine(database_url, isolation_level="AUTOCOMMIT")
+    catalog.engine.dispose()
+    admin = create_engine(catalog.url, isolation_level="AUTOCOMMIT")
     with count_rows(admin, {}) as meter:
-        items.builder.build(Priority.LIVE)
+        catalog.builder.build(Priority.LIVE)
     admin.dispose()
-    engine.dispose()
 
     assert any(sender.startswith("core.rows") for sender in meter.largest)
     assert not {sender: reading for sender, reading in meter.largest.items() if reading.rows > MAX_ROWS}
 
 
 @pytest.mark.matrix("each_case_on_mysql_and_postgres")
-def test_new_public_ids_are_looked_up_without_a_scan_of_the_ledger(database_url: str) -> None:
+def test_deleted_public_ids_are_looked_up_without_a_scan_of_the_ledger(database_url: str) -> None:
     engine = open_engine(database_url)
-    items = Items(engine, key=lambda _: None)
+    items = Items(engine)
     entries = [{"key": f"old{number}", "digest": digest(number)} for number in range(ROWS)]
     with engine.begin() as connection:
         connection.execute(text("INSERT INTO pillarbox_ledger VALUES ('items', :key, 'a', '', '', :digest)"), entries)
         connection.execute(insert(Item), [{"id": key, "public_id": str(key), "stock": 0} for key in range(500)])
+    items.builder.build_all([Priority.LIVE])
+    items.execute("DELETE FROM items")
 
     engine.dispose()
     admin = create_engine(database_url, isolation_level="AUTOCOMMIT")
@@ -74,5 +73,5 @@ def test_new_public_ids_are_looked_up_without_a_scan_of_the_ledger(database_url:
     admin.dispose()
     engine.dispose()
 
-    assert items.builder.counts["changed"] == 500
+    assert items.builder.counts["deleted"] == 500
     assert not {sender: reading for sender, reading in meter.largest.items() if reading.rows > MAX_ROWS}

@@ -90,6 +90,7 @@ def test_the_copy_ends_exact_beside_processes_of_the_previous_release(database_u
         ]
         assert [writer.wait(120) for writer in writers] == [0, 0, 0]
         waiting = "SELECT 1 FROM pillarbox_marker UNION ALL SELECT 1 FROM pillarbox_ready"
+        subprocess.run([*manage, "pillarbox", "resync", "--all"], check=True, **new)  # The upgrade's last step.
         wait_until(lambda: not query(waiting))
         assert [relay.poll() for relay in relays] == [None, None]
 

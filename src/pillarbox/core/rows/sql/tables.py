@@ -35,24 +35,6 @@ _UPSERT_ON_POSTGRES: Final = f"""
     ON CONFLICT (publication, row_key) DO UPDATE SET digest = excluded.digest, event_id = excluded.event_id,
     deletion = excluded.deletion, deletion_digest = excluded.deletion_digest
 """
-# Many rows can share an ordering key, so each key's events are read only once.
-_SELECT_LATER_EVENTS: Final = """
-    SELECT own.event_id, newest.event_type
-    FROM (
-        SELECT later.event_key, later.event_type, MAX(later.id) AS id
-        FROM (SELECT event_key, MIN(id) AS id FROM pillarbox_event WHERE event_id IN ({0}) GROUP BY event_key) oldest
-        JOIN pillarbox_event later ON later.event_key = oldest.event_key AND later.id > oldest.id
-        GROUP BY later.event_key, later.event_type
-    ) newest
-    JOIN pillarbox_event own ON own.event_key = newest.event_key AND own.id < newest.id
-    WHERE own.event_id IN ({0})
-"""
-_SELECT_TWO_HOLDERS: Final = """
-    SELECT * FROM (
-        SELECT row_key, deletion_digest FROM pillarbox_ledger WHERE deletion_digest BETWEEN ? AND ?
-        ORDER BY deletion_digest LIMIT 2
-    ) holders
-"""
 
 
 class Entry(NamedTuple):
@@ -61,7 +43,7 @@ class Entry(NamedTuple):
     digest: str
     event_id: str
     deletion: str | None = None
-    deletion_digest: str | None = None
+    id_digest: str | None = None  # The column `deletion_digest`.
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,16 +84,13 @@ class Tables:
         self.execute(sql, self.name, relay_id)
 
     def finish_check(self) -> None:
-        """Record the time, and delete the tombstones whose events have been pruned."""
         sql = f"UPDATE pillarbox_publication SET checked_at = {clock.now(self.connection)} WHERE publication = ?"
         self.execute(sql, self.name)
-        event = "SELECT 1 FROM pillarbox_event e WHERE e.event_id = pillarbox_ledger.event_id"
-        self.execute(f"DELETE FROM pillarbox_ledger WHERE publication = ? AND NOT EXISTS ({event})", digest(self.name))
 
     def delete_all(self) -> int:
         tables = ("pillarbox_publication", "pillarbox_marker", "pillarbox_ledger")
-        sql = "DELETE FROM {} WHERE publication IN (?, ?)"
-        return sum(self.execute(sql.format(table), self.name, digest(self.name)).rowcount for table in tables)
+        sql = "DELETE FROM {} WHERE publication = ?"
+        return sum(self.execute(sql.format(table), self.name).rowcount for table in tables)
 
     # Markers
 
@@ -181,18 +160,13 @@ class Tables:
         if keys:
             self._execute_for_keys("DELETE FROM pillarbox_ledger", keys)
 
-    def write_entries(self, entries: Mapping[str, Entry], *, are_tombstones: bool = False) -> None:
-        """Insert or replace entries. Tombstones get another name and digest, so that searches for rows skip them."""
-        name = self.name
-        if are_tombstones:
-            name = digest(name)
-            entries = {key: Entry(*each[:3], _bury(each.deletion_digest or "")) for key, each in entries.items()}
-
+    def write_entries(self, entries: Mapping[str, Entry]) -> None:
+        """Insert or replace entries."""
         if entries and dialect_of(self.connection) is POSTGRES:
-            self.execute(_UPSERT_ON_POSTGRES, name, encode_json(entries))
+            self.execute(_UPSERT_ON_POSTGRES, self.name, encode_json(entries))
         elif entries:  # PyMySQL escapes parameters slowly, and hashes and UUIDs need no escaping.
             rows = [
-                f"('{name}', ?, '{each.digest}', '{each.event_id}', {'?, ?' if each.deletion else 'NULL, NULL'})"
+                f"('{self.name}', ?, '{each.digest}', '{each.event_id}', {'?, ?' if each.deletion else 'NULL, NULL'})"
                 for each in entries.values()
             ]
             values = [
@@ -201,25 +175,12 @@ class Tables:
             insert = f"REPLACE INTO pillarbox_ledger (publication, {_LEDGER_COLUMNS})"
             self.execute(f"{insert} VALUES {', '.join(rows)}", *values)
 
-    def find_holders(self, prefix: str) -> list[str]:
-        """Return the keys of up to two entries whose ``deletion_digest`` begins like this."""
-        return list(self.find_two_holders_of_each([prefix]))
-
-    def find_two_holders_of_each(self, prefixes: Sequence[str]) -> dict[str, str]:
-        """Like `find_holders` for each prefix, but map each key to its ``deletion_digest``."""
-        holders = {}
-        for batch in chunked(prefixes, _MAX_UNION_LENGTH):
-            bounds = [bound for prefix in batch for bound in (prefix, prefix + "z")]
-            holders.update(self.execute(" UNION ALL ".join([_SELECT_TWO_HOLDERS] * len(batch)), *bounds).all())
-        return holders
-
-    def find_all_holders(self, digests: Collection[str]) -> list[tuple[str, str]]:
-        """Return pairs of a ``deletion_digest`` and the key of a row that has it, or whose tombstone has it."""
-        sql = "SELECT deletion_digest, CASE digest WHEN '' THEN deletion ELSE row_key END FROM pillarbox_ledger"
-        wanted = {stored: each for each in digests for stored in (each, _bury(each))}
+    def find_holders(self, wanted: Collection[str]) -> dict[str, str]:
+        """Return the ``id_digest`` of each entry that has one of these, by its key."""
         if not wanted:
-            return []
+            return {}
 
+        sql = "SELECT row_key, deletion_digest FROM pillarbox_ledger"
         if dialect_of(self.connection) is POSTGRES:  # OFFSET keeps it from turning the lookups into a scan.
             each = "json_array_elements_text(CAST(CAST(? AS text) AS json)) AS wanted"
             lookup = f"LATERAL ({sql} WHERE deletion_digest = wanted.value OFFSET 0) AS found"
@@ -227,22 +188,12 @@ class Tables:
         else:
             hint = "FORCE INDEX (pillarbox_deletion)" if dialect_of(self.connection) is MYSQL else ""
             rows = self.execute(f"{sql} {hint} WHERE deletion_digest IN ({placeholders(wanted)})", *wanted)
-        return [(wanted[stored], key) for stored, key in rows]
-
-    def find_later_events(self, event_ids: Collection[str]) -> Any:
-        """Return pairs of one of these IDs and the type of a later event with the same ordering key."""
-        sql = _SELECT_LATER_EVENTS.format(placeholders(event_ids))
-        return event_ids and self.execute(sql, *event_ids, *event_ids).all()
+        return dict(rows.all())
 
     def _execute_for_keys(self, sql: str, keys: list[str]) -> Any:
         if dialect_of(self.connection) is POSTGRES:
             return self.execute(f"{sql} WHERE {_FIND_ON_POSTGRES}", self.name, encode_json(keys))
         return self.execute(f"{sql} WHERE publication = ? AND row_key IN ({placeholders(keys)})", self.name, *keys)
-
-
-def _bury(deletion_digest: str) -> str:
-    """Return what a tombstone stores instead of this digest. No row's digest begins with an "x"."""
-    return f"x{deletion_digest[1:]}"
 
 
 def first_priority_sql(name: str) -> str:

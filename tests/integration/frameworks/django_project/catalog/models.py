@@ -78,8 +78,40 @@ class Coupon(PublishesChanges, models.Model):
     code = models.CharField(max_length=20, unique=True)
     percent = models.IntegerField()
 
+    publish_key = "pk"
+
     def to_event(self, deleted):
         return Event({"code": self.code, "percent": self.percent}, type="deleted" if deleted else "changed")
+
+
+class HexField(models.UUIDField):
+    def from_db_value(self, value, *_):
+        return value.hex
+
+
+class PrefixedField(models.IntegerField):
+    def from_db_value(self, value, *_):
+        return f"no_{value}"
+
+    def to_python(self, value):
+        return value
+
+    def get_prep_value(self, value):
+        return int(str(value).removeprefix("no_"))
+
+
+class Document(PublishesChanges, models.Model):
+    id = HexField(primary_key=True)
+
+    def to_event(self, deleted):
+        return describe(self, deleted)
+
+
+class Invoice(PublishesChanges, models.Model):
+    id = PrefixedField(primary_key=True)
+
+    def to_event(self, deleted):
+        return describe(self, deleted)
 
 
 class PublishesLinks(PublishesChanges):
