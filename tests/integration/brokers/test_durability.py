@@ -21,6 +21,7 @@ from pillarbox.frameworks.celery import delay
 from pillarbox.frameworks.dramatiq import configure, send
 from pillarbox_lab.brokers import open_publisher
 from pillarbox_lab.conformance.publisher_harness import message
+from pillarbox_lab.ports import free_port
 from services.access import create_topic, unique
 from services.waiting import wait_until
 from tests.support.frameworks.celery_tasks import create_app, create_task
@@ -253,6 +254,20 @@ def test_on_a_cluster_a_stream_needs_replicas() -> None:
 
             wait_until(lambda: configure_stream("UPDATE", replicas=3), 60, interval=0.2)
             wait_until(lambda: isinstance(publish(publisher, Topic("orders")), Confirmed), 60, interval=0.2)
+
+
+@pytest.mark.services
+def test_a_single_leaf_node_is_no_cluster() -> None:
+    address = f"127.0.0.1:{free_port()}"
+    link = f"leafnodes {{ remotes: [{{ url: nats://{address} }}] }}\nserver_name: edge"
+    with (
+        own_nats(f"leafnodes {{ listen: {address} }}", jetstream="domain: hub"),
+        own_nats(link, jetstream="domain: edge") as leaf,
+        closing(Streams(leaf.url)) as streams,
+        closing(open_publisher(leaf.url)) as publisher,
+    ):
+        streams.api("STREAM.CREATE.orders", {"name": "orders", "subjects": ["orders"]})
+        assert publish(publisher, Topic("orders")) == Confirmed(None, 1)
 
 
 def test_only_the_routing_keys_of_the_weak_stream_are_refused(streams: Streams) -> None:
