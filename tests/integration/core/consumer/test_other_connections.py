@@ -98,6 +98,19 @@ def test_write_is_refused_and_the_event_is_kept_although_the_handler_catches_the
     assert (list_codes(service, consumer), service.harness.notes()) == (["PB-064"], [])
 
 
+@on_postgres
+@pytest.mark.parametrize("end", [Session.flush, Session.commit])
+def test_several_objects_in_the_first_statement_of_an_autocommit_engine_are_refused(
+    service: Service, end: Callable[[Session], None]
+) -> None:
+    def work(session: Session, event: Received[Thing]) -> None:
+        with Session(create_engine(service.engine.url, poolclass=NullPool, isolation_level="AUTOCOMMIT")) as second:
+            second.add_all([Note(event_id="", note="first"), Note(event_id="", note="second")])
+            end(second)
+
+    assert (list_codes(service, service.consume(service.consumer(work))), service.harness.notes()) == (["PB-064"], [])
+
+
 def run_and_commit(engine: Engine, *statements: str, **options: Any) -> None:
     with engine.execution_options(**options).begin() as second:
         for statement in statements:
