@@ -9,6 +9,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
+import pika
 import pytest
 import redis
 from sqlalchemy import DateTime, Engine, text
@@ -155,6 +156,37 @@ def test_pruning_waits_for_a_stopped_consumer_until_it_is_retired(shop: Shop) ->
     assert shop.run("retire", shop.name, "--reason", "removed").code == 0
     assert shop.list_growth_findings() == []
     assert shop.prune_like_a_relay() == 21
+
+
+@pytest.mark.parametrize("database_name", ["sqlite"], indirect=True)
+def test_without_rabbitmqs_management_api_a_bound_exchange_waits_for_a_stopped_consumer(
+    database_url: str, rabbitmq_url: str, inline: Inline
+) -> None:
+    orders, billing = unique("orders"), unique("billing")
+    with closing(pika.BlockingConnection(pika.URLParameters(rabbitmq_url))) as connection:
+        channel = connection.channel()
+        for exchange in (orders, billing):
+            channel.exchange_declare(exchange, "topic", durable=True)
+        channel.exchange_bind(billing, orders, "#")
+
+    install(database_url)
+    engine = consumer_engine(database_url)
+    broker = SimpleNamespace(broker=with_api(rabbitmq_url), new_source=lambda: billing)
+    shop = Shop(engine, ConsumerHarness(broker, engine), inline, unique("stock"))
+    shop.consume(0)
+    shop.publish(21, to=orders)
+    shop.pass_days(8)
+
+    broker.broker = f"{rabbitmq_url}?management=http://127.0.0.1:{free_port()}"
+    assert shop.prune() == 0
+
+    broker.broker = with_api(rabbitmq_url)
+    with closing(pika.BlockingConnection(pika.URLParameters(rabbitmq_url))) as connection:
+        connection.channel().queue_delete(f"{shop.name}.{billing}")
+
+    assert shop.run("retire", shop.name, "--reason", "removed").code == 0
+    assert shop.prune() == 20
+    engine.dispose()
 
 
 def test_pruning_waits_for_a_paused_consumer(shop: Shop) -> None:

@@ -159,7 +159,15 @@ def test_a_queue_delays_the_destinations_for_which_the_broker_has_not_ruled_it_o
 def test_a_binding_is_remembered_while_the_broker_does_not_answer() -> None:
     stopped = beat(age=DAY, broker="amqp")
     bound = stopped._replace(subscriptions=lag(0, destinations=["shop"]).subscriptions, destinations=["shop"])
-    assert measure_daily(bound, *[stopped._replace(broker_problem="down")] * 10, destination="shop") == 1
+    assert measure_daily(bound, *[stopped._replace(broker_problem="down")] * 10, stopped, destination="shop") == 1
+
+
+def test_every_destination_of_events_waits_for_a_consumer_while_the_broker_does_not_answer() -> None:
+    unasked = beat(age=DAY)._replace(broker_problem="down")
+    names = ["orders", "prices", "celery:shop/mail"]
+
+    assert [name for name in names if measure_daily(unasked, destination=name)] == ["orders", "prices"]
+    assert measure_daily(unasked, beat(age=DAY), destination="prices") == 0
 
 
 def test_a_temporary_consumer_counts_only_while_it_runs() -> None:
