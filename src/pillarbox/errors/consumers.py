@@ -105,11 +105,11 @@ class HandlerMovedError(InvalidConsumerError, code="PB-069"):
 
 
 class StartNotChosenError(InvalidConsumerError, code="PB-083"):
-    """A new consumer has a handler without a transaction, such as a mailer, and would run it for old events."""
+    """A handler without a transaction, such as a mailer, would run for the old events of a new source."""
 
     fix = (
         'Pass start_at="latest" to the consumer to skip the stored events, or start_at="earliest" to handle them.'
-        " If the broker already has a position for the consumer, it continues there with either value."
+        " If the broker already has the consumer's position in a source, it continues there with either value."
     )
 
 

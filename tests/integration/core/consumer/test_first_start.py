@@ -18,7 +18,7 @@ from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.core.retention.redelivery import has_messages_older_than
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.errors import BrokerUnavailableError, StartNotChosenError, UnknownMembersError
-from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing
+from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, make_message
 from pillarbox_lab.proxy import FaultProxy
 from services.access import unique
 from services.waiting import wait_until
@@ -117,6 +117,56 @@ def test_only_a_first_start_with_a_handler_without_a_transaction_and_events_of_y
 
     with pytest.raises(StartNotChosenError, match="'old' has events that are more than a day old"):
         add_mailer(create("mail", "recent", "old")).start(WAIT)
+
+
+@pytest.mark.parametrize("broker", ["database", "redis"], indirect=True)
+@pytest.mark.parametrize(("start_at", "expected"), [("latest", [2, 3]), ("earliest", [1, 2, 3])])
+@pytest.mark.matrix("each_combination")
+def test_a_second_source_needs_a_chosen_start_and_the_first_one_keeps_its_position(
+    harness: ConsumerHarness, start_at: str, expected: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name, second, sent = unique("mail"), harness.under_test.new_source(), list[int]()
+    sources = [harness.source, second]
+    start_and_stop(add_mailer(harness.consumer(name)))
+
+    monkeypatch.setattr(first_start, "_OLD_SECONDS", 0.1)
+    harness.send(harness.message(2), make_message(second, 1))
+    wait_until(lambda: has_messages_older_than(ResolvedBroker.of(harness.under_test.broker), second, 0.1))
+
+    for _ in range(2):
+        with pytest.raises(StartNotChosenError, match=f"its new source '{second}'"):
+            add_mailer(harness.consumer(name, sources=sources), sent).start(WAIT)
+
+    with add_mailer(harness.consumer(name, sources=sources, start_at=start_at), sent).start(WAIT):
+        harness.send(make_message(second, 3))
+        wait_until(lambda: {2, 3} <= set(sent), WAIT)
+
+    start_and_stop(add_mailer(harness.consumer(name, sources=sources), sent))
+    assert sorted(sent) == expected
+
+
+@pytest.mark.parametrize("evidence", ["records", "heartbeat"])
+def test_webhooks_need_a_chosen_start_only_for_their_second_source(
+    redis: OwnRedis, create_database: Callable[[], Engine], evidence: str
+) -> None:
+    def create(*sources: str) -> Consumer:
+        consumer = Consumer("hooks", database=database, broker=redis.url, sources=sources)
+        consumer.send_webhooks(["thing.happened"], url="http://127.0.0.1:1/hook", secret="whsec_" + "A" * 32)
+        return consumer
+
+    database = create_database()
+    start_and_stop(create("first"))
+    with database.begin() as connection:
+        as_in_earlier_releases = "UPDATE pillarbox_inbox_event_type SET handlers = '{}'"
+        without_heartbeats = "DELETE FROM pillarbox_inbox_consumer"
+        connection.exec_driver_sql(as_in_earlier_releases if evidence == "heartbeat" else without_heartbeats)
+
+    redis.client.delete("first")
+    for stream in ("first", "second"):
+        store_entry(redis, stream, hours_ago=25)
+
+    with pytest.raises(StartNotChosenError, match="its new source 'second'"):
+        create("first", "second").start(WAIT)
 
 
 # Other environments

@@ -6,7 +6,7 @@ The column is a JSON object of the form ``{source: {handler: missing since, or n
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import NamedTuple
 
@@ -38,7 +38,7 @@ def read_all(connection: Connection) -> dict[str, HandlerRecords]:
     sql = "SELECT consumer, event_type, handlers FROM pillarbox_inbox_event_type WHERE handlers IS NOT NULL"
     records = defaultdict[str, HandlerRecords](dict)
     for consumer, event_type, stored in execute(connection, sql):
-        records[consumer] |= _decode(event_type, stored)
+        records[consumer] |= _list_handlers(event_type, _decode(stored))
     return dict(records)
 
 
@@ -49,29 +49,27 @@ def update(
     removed: frozenset[HandlerKey] = frozenset(),
 ) -> None:
     """Change some of a consumer's handlers. The rows are locked in sorted order, because processes start together."""
-    row = "consumer = ? AND event_type = ?"
-    select = f"SELECT handlers FROM pillarbox_inbox_event_type WHERE {row} {dialect_of(connection).for_update()}"
-
     for event_type in sorted({key.event_type for key in (*changed, *removed)}):
-        event_types.ensure_row(connection, consumer, event_type)
-        records = _decode(event_type, execute(connection, select, consumer, event_type).scalar_one())
+        records = _list_handlers(event_type, _lock_row(connection, consumer, event_type))
 
         stored: _Stored = {}
         for key, missing_since in {**records, **changed}.items():
             if key.event_type == event_type and key not in removed:
                 stored.setdefault(key.source, {})[key.name] = missing_since
 
-        text = msgspec.json.encode(stored).decode()
-        execute(
-            connection, f"UPDATE pillarbox_inbox_event_type SET handlers = ? WHERE {row}", text, consumer, event_type
-        )
+        _write_row(connection, consumer, event_type, stored)
 
 
-def record_start(connection: Connection, consumer: str, event_type: str) -> None:
-    """Make `has_started` true even if the consumer has only Pillarbox's own handlers, which are not recorded."""
-    event_types.ensure_row(connection, consumer, event_type)
-    row = "consumer = ? AND event_type = ? AND handlers IS NULL"
-    execute(connection, f"UPDATE pillarbox_inbox_event_type SET handlers = ? WHERE {row}", "{}", consumer, event_type)
+def record_sources(connection: Connection, consumer: str, event_type: str, sources: Sequence[str]) -> None:
+    """Record the sources of a consumer that has only Pillarbox's own handlers, which are not recorded."""
+    stored = _lock_row(connection, consumer, event_type)
+    _write_row(connection, consumer, event_type, {source: {} for source in sources} | stored)
+
+
+def read_sources(connection: Connection, consumer: str) -> set[str]:
+    """Return the sources with which the consumer has started."""
+    sql = "SELECT handlers FROM pillarbox_inbox_event_type WHERE consumer = ? AND handlers IS NOT NULL"
+    return {source for (text,) in execute(connection, sql, consumer) for source in _decode(text)}
 
 
 def has_started(connection: Connection, consumer: str) -> bool:
@@ -105,9 +103,25 @@ def has_parked_events(connection: Connection, consumer: str) -> bool:
     return execute(connection, sql, consumer).first() is not None
 
 
-def _decode(event_type: str, stored: str | None) -> HandlerRecords:
+def _lock_row(connection: Connection, consumer: str, event_type: str) -> _Stored:
+    event_types.ensure_row(connection, consumer, event_type)
+    lock = dialect_of(connection).for_update()
+    sql = f"SELECT handlers FROM pillarbox_inbox_event_type WHERE consumer = ? AND event_type = ? {lock}"
+    return _decode(execute(connection, sql, consumer, event_type).scalar_one())
+
+
+def _write_row(connection: Connection, consumer: str, event_type: str, stored: _Stored) -> None:
+    sql = "UPDATE pillarbox_inbox_event_type SET handlers = ? WHERE consumer = ? AND event_type = ?"
+    execute(connection, sql, msgspec.json.encode(stored).decode(), consumer, event_type)
+
+
+def _decode(text: str | None) -> _Stored:
+    return msgspec.json.decode(text or "{}", type=_Stored)
+
+
+def _list_handlers(event_type: str, stored: _Stored) -> HandlerRecords:
     return {
         HandlerKey(source, event_type, name): missing_since
-        for source, handlers in msgspec.json.decode(stored or "{}", type=_Stored).items()
+        for source, handlers in stored.items()
         for name, missing_since in handlers.items()
     }
