@@ -85,12 +85,6 @@ def _dispose_in_process(engine: Engine, process_id: int) -> None:
 
 
 _pools: Final = weakref.WeakValueDictionary[tuple[int, Hashable], _Pool]()
-_databases: Final[weakref.WeakSet[EffectDatabase]] = weakref.WeakSet()
-
-
-def has_effects() -> bool:
-    """Return whether this process has an ``Effects`` object, so that its handlers may need a second connection."""
-    return bool(_databases)
 
 
 class EffectDatabase:
@@ -99,7 +93,6 @@ class EffectDatabase:
     def __init__(self, database: ApplicationDatabase) -> None:
         self._argument = database if callable(database) else database_of(database)
         self._pool: _Pool | None = None  # This reference keeps the pool open between transactions.
-        _databases.add(self)
 
     def read(self, work: Callable[[Connection], T]) -> T:
         if in_greenlet():  # The caller is async, and its event loop must keep running.

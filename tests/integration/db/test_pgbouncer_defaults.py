@@ -10,6 +10,7 @@ import pytest
 from sqlalchemy import NullPool, create_engine, text
 
 from pillarbox import Event, Outbox, install
+from pillarbox.core.inbox.sql import heartbeats
 from services.waiting import wait_until
 from tests.support.frameworks.serving import count, process
 from tests.support.servers.own_pgbouncer import own_pgbouncer
@@ -95,4 +96,16 @@ def test_workers_do_not_grow_behind_a_pooler(postgres_url: str, tmp_path: Path) 
     with run_shop(postgres_url, tmp_path, "transaction", processes=1, uses_effects=False):
         wait_until(lambda: count(postgres_url, "charge") >= 60, 60, what="more events")
 
-    assert query(postgres_url, MOST_AT_ONCE) == 5
+    assert query(postgres_url, MOST_AT_ONCE) == 3
+
+
+def test_processes_divide_the_pool_if_their_database_has_effects(postgres_url: str, tmp_path: Path) -> None:
+    def count_workers_beside_six_processes() -> int:
+        with create_engine(postgres_url, poolclass=NullPool).begin() as connection:
+            for process_id in range(6):  # Seven processes with three workers each would take the whole pool.
+                heartbeats.write(connection, "other", f"host-{process_id}-a", heartbeats.Report())
+
+        return query(postgres_url, f"WITH charge AS (SELECT * FROM charge ORDER BY began DESC LIMIT 15) {MOST_AT_ONCE}")
+
+    with run_shop(postgres_url, tmp_path, "transaction", processes=1, uses_effects=True):
+        wait_until(lambda: count_workers_beside_six_processes() == 2, 60, interval=0.2)

@@ -207,6 +207,14 @@ def read_running_processes(connection: Connection) -> list[list[Report]]:
     return list(reports_by_process.values())
 
 
+def count_processes_with_effects(connection: Connection) -> int:
+    """Return how many running processes may record an effect in this database during a handler's transaction."""
+    if execute(connection, "SELECT 1 FROM pillarbox_inbox_effect LIMIT 1").first() is None:
+        return 0
+
+    return sum(any(report.any_atomic for report in reports) for reports in read_running_processes(connection))
+
+
 def find_offered_sources(connection: Connection, consumer: str, instance: str, max_age: float) -> set[str]:
     """Return the sources of the processes other than ``instance`` that have recently offered free workers."""
     sql = f"""
