@@ -290,6 +290,7 @@ def test_an_erased_event_is_not_parked_when_its_running_handler_fails(inline: In
     assert inline.run("relay", "--until-empty", env=shop.env).code == 0
     consumer = Consumer("stock", database=shop.database, broker=shop.broker, sources=["orders"])
     started, erased = threading.Event(), threading.Event()
+    options = ("--cancel-unsent", "--yes", "--json")
 
     @consumer.on("order.created")
     def reserve(event: Received[dict[str, int]]) -> None:
@@ -301,10 +302,10 @@ def test_an_erased_event_is_not_parked_when_its_running_handler_fails(inline: In
     with consumer.start(60):
         assert started.wait(60)
         try:
-            assert inline.run("erase", "order", "0", "--yes", "--json", env=shop.env).json["events"] == 1
+            assert inline.run("erase", "order", "0", *options, env=shop.env).json["events"] == 1
         finally:
             erased.set()
         wait_until(lambda: consumer.stats.acknowledged == 2, 60)
     assert shop.rows("SELECT aggregate_id FROM pillarbox_inbox_parked") == [("1",)]
-    assert inline.run("erase", "order", "1", "--yes", "--json", env=shop.env).json["parked"] == 1
+    assert inline.run("erase", "order", "1", *options, env=shop.env).json["parked"] == 1
     assert shop.rows("SELECT aggregate_id FROM pillarbox_inbox_parked") == []

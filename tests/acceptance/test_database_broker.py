@@ -64,7 +64,7 @@ def test_an_operator_can_inspect_replay_erase_retire_and_prune(inline: Inline, d
 
     run("prune", "--keep", "0")
     assert shop.rows(MESSAGES) == [(3,)]
-    run("erase", "order", "0", "--yes", "--include-unknown")  # The outbox no longer has this event.
+    run("erase", "order", "0", "--yes", "--cancel-unsent")  # The consumer `old` has not read this event.
     assert shop.rows(f"{MESSAGES} WHERE length(payload) = 0") == [(1,)]
     run("retire", "old", "--reason", "removed", codes=(2,))  # It has waiting messages.
     run("retire", "old", "--reason", "removed", "--yes")

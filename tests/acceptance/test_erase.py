@@ -168,11 +168,11 @@ def test_a_service_that_no_setting_names_keeps_its_message_dead_letter_and_effec
     with_bob = {"pillarbox_broker_message", "pillarbox_inbox_parked", "pillarbox_inbox_effect"}
 
     for options in (["--dry-run"], ["--yes"]):
-        result = inline.run("erase", "user", "7", *options, "--json", env=acme.env)
+        result = inline.run("erase", "user", "7", *options, "--cancel-unsent", "--json", env=acme.env)
         assert (result.code, *map(result.json.get, ("events", "parked", "effects", "unknown"))) == (1, 2, 1, 1, 3)
 
     assert ([*tables_with(database, ANN)], {*tables_with(database, BOB)}) == ([], with_bob)
-    assert inline.run("erase", "user", "7", "--yes", "--include-unknown", env=acme.env).code == 0
+    assert inline.run("erase", "user", "7", "--yes", "--include-unknown", "--cancel-unsent", env=acme.env).code == 0
     assert [*tables_with(database, BOB)] == []
 
 

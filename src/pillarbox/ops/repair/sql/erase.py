@@ -6,9 +6,12 @@ also keep their aggregate ID, so an erasure that was interrupted can be repeated
 
 from __future__ import annotations
 
+import json
+import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -21,6 +24,7 @@ from pillarbox.db import clock, modes
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.dialects import dialect_of, with_index
 from pillarbox.db.inspection import has_table
+from pillarbox.db.markers import FORCED_ROW, ROW, Priority
 from pillarbox.db.raw_sql import chunked, execute
 from pillarbox.db.schema import (
     inbox_audit,
@@ -33,6 +37,8 @@ from pillarbox.db.schema import (
     outbox_attempt,
     outbox_audit,
     outbox_event,
+    outbox_ledger,
+    outbox_marker,
     outbox_repair,
     sanitize_text,
 )
@@ -45,6 +51,7 @@ from pillarbox.db.sql.outbox_state import read_mode
 from pillarbox.effects.sql.records import hash_aggregate
 from pillarbox.errors import UnsentEventsError
 from pillarbox.ops.sql.inbox import IN_DOUBT_STATES
+from pillarbox.ops.sql.publications import read_publications
 from pillarbox.support.text.masking import error_class
 from pillarbox.support.text.wording import counted
 
@@ -53,6 +60,7 @@ ERASED: Final = "(erased)"
 
 _BATCH_SIZE: Final = 200
 _SCAN_SIZE: Final = 10_000
+_BUILD_SECONDS: Final = 5.0
 _SUBJECT_WIDTH: Final = 255
 _FINAL_STATES: Final = ("SENT", "DISCARDED", "CANCELED")
 _FAILED_REPLAY: Final = ("failed_again", "handler_failed")
@@ -66,12 +74,16 @@ class AggregateEvents(NamedTuple):
         archived_ids: The IDs of its events in `pillarbox_archive`.
         unsent: The number of its unsent deliveries in each state.
         destinations: The destinations that may have received its events.
+        ages: The seconds since each destination last got an event that is not erased yet.
+        may_discard: Whether its unfinished events may be given up.
     """
 
     events: list[EventRow]
     archived_ids: list[str]
     unsent: Counter[str]
     destinations: set[str]
+    ages: dict[str, float]
+    may_discard: bool
 
     @property
     def event_ids(self) -> set[str]:
@@ -83,7 +95,7 @@ class Erasure:
     """Erases one aggregate. Call `find` on every outbox and `find_in_inbox` on every inbox, then the other methods.
 
     Attributes:
-        cancel_unsent: Cancel the aggregate's scheduled events and discard its other unsent ones, instead of refusing.
+        cancel_unsent: Cancel the aggregate's scheduled events and discard its other unfinished ones, if that is safe.
     """
 
     aggregate_type: str
@@ -96,8 +108,9 @@ class Erasure:
         """Search the outbox and its archive tables in short transactions. The aggregate's columns have no index.
 
         Raises:
-            UnsentEventsError: The aggregate has unsent events that may not or cannot be canceled (PB-159).
+            UnsentEventsError: The aggregate has unbuilt changes, or unsent events that must stay (PB-159).
         """
+        self._require_built(transactions)  # First, so that the search finds the events of these changes.
         criteria = EventFilter(aggregate_type=self.aggregate_type, aggregate_id=self.aggregate_id)
 
         def read_window(connection: Connection, window: range) -> list[DeliveryState]:
@@ -121,11 +134,17 @@ class Erasure:
             delivery.destination.name for delivery in deliveries if delivery.state not in ("SCHEDULED", "CANCELED")
         }
         destinations |= {row.destination for row in archived}
+
+        now = transactions.read(clock.read)
+        sent = [each for each in deliveries if each.state == "SENT" and not each.event.is_erased]
+        receipts = sorted((each.at, each.destination.name) for each in sent if each.at)
         return AggregateEvents(
             events=sorted({delivery.event for delivery in deliveries}),
             archived_ids=[row.event_id for row in archived],
             unsent=Counter(delivery.state for delivery in deliveries if delivery.state not in _FINAL_STATES),
             destinations=destinations,
+            ages={name: (now - sent_at).total_seconds() for sent_at, name in receipts},
+            may_discard=transactions.read(self._may_discard),
         )
 
     def erase_outbox(self, transactions: Transactions, aggregate: AggregateEvents) -> None:
@@ -228,13 +247,42 @@ class Erasure:
     def _new_action(self) -> OpenAuditEntry:
         return OpenAuditEntry("erase", name_aggregate(self.aggregate_type, self.aggregate_id), self.by, self.reason)
 
+    def _may_discard(self, connection: Connection) -> bool:
+        """Nothing tells a published row's event from others, and no check would publish a lost deletion again."""
+        return self.cancel_unsent and not read_publications(connection)
+
+    def _require_built(self, transactions: Transactions) -> None:
+        """Wait briefly until the earlier changes of published rows have their events."""
+        find_unbuilt = partial(self._find_unbuilt, until=transactions.read(clock.read))
+        deadline = time.monotonic() + _BUILD_SECONDS
+        while names := transactions.read(find_unbuilt):
+            if time.monotonic() > deadline:
+                raise UnsentEventsError(
+                    f"{names[0]} has changes without an event, which may include the aggregate's deletion.",
+                    fix="Wait until a relay with your code has built them. `pillarbox status` shows what stops it.",
+                )
+            time.sleep(0.2)
+
+    def _find_unbuilt(self, connection: Connection, until: datetime) -> list[str]:
+        """Return the publications to wait for. A marker names no aggregate, so every earlier live one counts."""
+        names = [each.name for each in read_publications(connection) if each.oldest and each.oldest <= until]
+
+        # Other markers can last for hours. They count only if a stored deletion could write the data back.
+        marker, entry = outbox_marker.c, outbox_ledger.c
+        aggregate = json.dumps([self.aggregate_type, self.aggregate_id])
+        is_stored = (entry.publication == marker.publication) & entry.deletion.contains(aggregate, autoescape=True)
+        names_a_row = marker.source.in_((ROW, FORCED_ROW)) & marker.priority.in_((Priority.BACKFILL, Priority.FAILED))
+        may_concern = (marker.priority != Priority.LIVE) & (~names_a_row | (marker.row_key == entry.row_key))
+        return names or list(connection.scalars(select(marker.publication).where(is_stored, may_concern).limit(1)))
+
     def _read_unsent(self, connection: Connection, batch: Sequence[EventRow]) -> list[DeliveryState]:
         """Return the unsent deliveries if they can be canceled. Otherwise raise UnsentEventsError."""
         unsent = [delivery for delivery in read_deliveries(connection, batch) if delivery.state not in _FINAL_STATES]
-        if unsent and not self.cancel_unsent:
+        needed = [delivery for delivery in unsent if delivery.state != "SCHEDULED" or not self.cancel_unsent]
+        if needed and not self._may_discard(connection):
             raise UnsentEventsError(
-                f"The aggregate has {counted(len({delivery.event for delivery in unsent}), 'unsent event')}, such as"
-                f" {unsent[0].event.event_id} ({unsent[0].state})."
+                f"The aggregate has {counted(len({delivery.event for delivery in needed}), 'unsent event')}, such as"
+                f" {needed[0].event.event_id} ({needed[0].state})."
             )
 
         pending_ids = {delivery.event.id for delivery in unsent if delivery.state == "PENDING"}

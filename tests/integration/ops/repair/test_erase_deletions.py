@@ -1,0 +1,222 @@
+"""`erase` refuses while the event that deletes a person from a copy is unbuilt, unsent, unread or unfinished."""
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from pillarbox import Event, Received, relay_for
+from pillarbox.core.retention.consumer_delays import Delay, Waits
+from pillarbox.core.retention.routes import Route
+from pillarbox.db.markers import ROW, Priority
+from pillarbox.ops.repair.sql import erase as erase_sql
+from services.waiting import wait_until
+from tests.integration.core.retention.test_last_copy import (
+    Shop as RetentionShop,
+)
+from tests.integration.core.retention.test_last_copy import (
+    broker as broker,
+)
+from tests.integration.core.retention.test_last_copy import (
+    remote_shop as remote_shop,
+)
+from tests.support.cli.fixtures import inline as inline
+from tests.support.cli.processes import Finished, Inline
+from tests.support.cli.shop import Shop, parked_event
+from tests.support.databases.migrations import on_databases
+from tests.support.ops.repairs import TOMORROW
+from tests.support.outbox.catalog import Catalog, Product
+
+ADDRESS = "ann@example.org"
+
+
+def to_event(product: Product, deleted: bool) -> Event:
+    """The deletion has the address too, so the ledger stores it."""
+    payload = {"id": product.id, "name": product.name}
+    return Event(payload, type="deleted" if deleted else "changed", aggregate=("product", product.id))
+
+
+class Application(Catalog):
+    """The person 1 and a bystander are published, and the consumer `search` has copied both."""
+
+    def __init__(self, url: str, inline: Inline) -> None:
+        super().__init__(url, to_event, key="id")
+        self.inline = inline
+        self.copied: dict[int, str] = {}
+        self.execute(f"INSERT INTO products (id, name) VALUES (1, '{ADDRESS}'), (2, 'bob')")
+        self.consumer = self.box.consumer("search", sources=["rows"], start_at="earliest")
+
+        @self.consumer.on("changed")
+        def store(event: Received) -> None:
+            self.copied[event.payload["id"]] = event.payload["name"]
+
+        @self.consumer.on("deleted")
+        def remove(event: Received) -> None:
+            self.copied.pop(event.payload["id"], None)
+
+        self.builder.build_all()
+        self.publish()
+        self.consume(2)
+
+    def publish(self) -> None:
+        relay_for(self.url, "database", retention=None).run(until_empty=True)
+
+    def consume(self, count: int) -> None:
+        finished = self.count_handled() + count
+        with self.consumer.start():
+            wait_until(lambda: self.count_handled() == finished)
+
+    def count_handled(self) -> int:
+        return self.execute("SELECT COUNT(applied_at) FROM pillarbox_inbox_event")[0][0]
+
+    def run(self, *arguments: str) -> Finished:
+        return self.inline.run(*arguments, env={"PILLARBOX_DATABASE": self.url, "PILLARBOX_BROKER": "database"})
+
+    def erase(self, *options: str) -> Finished:
+        return self.run("erase", "product", "1", "--yes", *options)
+
+    def count_addresses(self) -> int:
+        tables = ("pillarbox_event", "pillarbox_broker_message")
+        payloads = [bytes(row[0]) for table in tables for row in self.execute(f"SELECT payload FROM {table}")]
+        return sum(ADDRESS.encode() in payload for payload in payloads)
+
+    def assert_refused(self, reason: str) -> None:
+        before = self.count_addresses()
+        for options in ([], ["--cancel-unsent"], ["--dry-run"]):
+            finished = self.erase(*options)
+            assert finished.code == 1
+            assert reason in " ".join(finished.err.split())
+        assert self.count_addresses() == before
+
+
+@pytest.fixture
+def application(database_url: str, inline: Inline, monkeypatch: pytest.MonkeyPatch) -> Iterator[Application]:
+    monkeypatch.setattr(erase_sql, "_BUILD_SECONDS", 0.0)
+    application = Application(database_url, inline)
+    yield application
+    application.engine.dispose()
+
+
+@on_databases("sqlite", "postgres", "mysql")
+@pytest.mark.matrix("each_case")
+def test_a_deleted_person_is_erased_only_after_the_deletion_has_reached_the_copy(application: Application) -> None:
+    application.execute("DELETE FROM products WHERE id = 1")
+    application.assert_refused("products has changes without an event")
+
+    application.builder.build_all()
+    application.assert_refused("1 unsent event")
+
+    application.publish()
+    application.assert_refused("in rows may be unread by search")
+
+    application.consume(1)
+    assert application.erase().code == 0
+
+    list(application.builder.check(force=True))
+    application.publish()
+    assert (application.copied, application.count_addresses()) == ({2: "bob"}, 0)
+
+
+@on_databases("sqlite", "postgres", "mysql")
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
+def test_a_slow_marker_delays_the_erasure_only_if_it_may_release_the_stored_deletion(application: Application) -> None:
+    @contextmanager
+    def marked(priority: Priority, source: str, key: str) -> Iterator[None]:
+        with application.builder.lock() as tables:
+            tables.mark(priority, source, [key])
+        yield
+        application.execute("DELETE FROM pillarbox_marker")
+
+    own = [(Priority.FAILED, ROW, "1"), (Priority.BACKFILL, ROW, "1"), (Priority.FAILED, "a relation", "5")]
+    for marker in [*own, (Priority.REQUEST, ROW, "")]:
+        with marked(*marker):
+            assert application.erase("--dry-run").code == 1
+            assert application.run("erase", "product", "10", "--dry-run").code == 0
+
+    for marker in [(Priority.FAILED, ROW, "2"), (Priority.BACKFILL, ROW, "2")]:
+        with marked(*marker):
+            assert application.erase("--dry-run").code == 0
+
+
+@on_databases("sqlite")
+def test_later_changes_of_a_busy_table_do_not_delay_the_erasure(
+    application: Application, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def build_and_write(_seconds: float) -> None:
+        application.builder.build_all()
+        time.sleep(0.01)  # SQLite's clock counts milliseconds.
+        application.execute("UPDATE products SET name = name || 'b' WHERE id = 2")
+
+    monkeypatch.setattr(erase_sql, "_BUILD_SECONDS", 60.0)
+    monkeypatch.setattr(erase_sql, "time", SimpleNamespace(monotonic=time.monotonic, sleep=build_and_write))
+    application.execute("UPDATE products SET name = 'b' WHERE id = 2")
+
+    assert application.erase().code == 0
+
+
+@on_databases("sqlite")
+def test_a_failed_event_of_a_published_row_must_be_finished_first(application: Application) -> None:
+    [(event_id,)] = application.execute("SELECT event_id FROM pillarbox_event WHERE aggregate_id = '1'")
+    Shop(application.url, "database").park(parked_event(event_id, "1", "TimeoutError"))
+    application.assert_refused(f"'stock' has not finished the aggregate's event {event_id}")
+
+    assert application.run("failures", "discard", event_id, "--reason", "not needed", "--yes").code == 0
+    assert application.erase().code == 0
+
+
+@on_databases("sqlite")
+def test_a_scheduled_event_can_be_canceled_beside_published_rows(application: Application) -> None:
+    with application.engine.begin() as connection:
+        reminder = Event({}, type="changed", aggregate=("product", 1))
+        application.box.add(connection, reminder, available_at=TOMORROW)
+
+    assert (application.erase().code, application.erase("--cancel-unsent").code) == (1, 0)
+
+
+@pytest.mark.matrix("once")
+@pytest.mark.parametrize("broker", ["redis", "kafka", "rabbitmq", "nats"], indirect=True)
+def test_an_added_event_waits_for_a_consumer_in_another_database(remote_shop: RetentionShop) -> None:
+    shop = remote_shop
+    shop.publish(1)
+    shop.consume(1)
+    shop.publish(1)
+    erase = ("erase", "thing", "1", "--dry-run")
+
+    wait_until(lambda: "may be unread" in shop.run(*erase).err)
+    assert shop.run(*erase, "--cancel-unsent").code == 0
+
+    shop.consume(1)
+    wait_until(lambda: shop.run(*erase).code == 0)
+
+
+def test_an_added_event_that_has_failed_is_given_up_only_on_request(inline: Inline, sqlite_url: str) -> None:
+    shop = Shop.create(sqlite_url, "database")
+    (event_id,) = shop.add_events(1)
+    relay_for(sqlite_url, "database").run(until_empty=True)
+    shop.park(parked_event(event_id, "0", "TimeoutError"))
+
+    def erase(*options: str) -> tuple[int, Any]:
+        finished = inline.run("erase", "order", "0", "--yes", *options, env=shop.env)
+        return finished.code, shop.rows("SELECT COUNT(*) FROM pillarbox_inbox_parked")
+
+    assert (erase(), erase("--cancel-unsent")) == ((1, [(1,)]), (0, [(0,)]))
+
+
+@pytest.mark.parametrize(
+    ("delays", "idle", "is_behind"),
+    [
+        ([Delay("stock", 59)], [], False),
+        ([Delay("stock", 61)], [], True),
+        ([Delay("stock", 61)], ["stock"], False),  # The broker knows better than the last heartbeat.
+        ([Delay("stock", 61, "orders", waiting=5)], ["stock"], True),  # Its messages have expired.
+        ([Delay("stock", None, finding="consumer-missed-events")], ["stock"], True),
+        ([Delay("stock", None, route=Route(["kafka"], ["invoices"]))], [], False),
+        ([Delay("stock", 0, "orders", waiting=5)], [], True),  # RabbitMQ does not report the age.
+        ([Delay("stock", 0, "orders", waiting=5), Delay("stock", 2)], [], False),
+    ],
+)
+def test_who_may_not_have_had_an_event_of_a_minute_ago(delays: list[Delay], idle: list[str], is_behind: bool) -> None:
+    assert bool(Waits(delays, 0.0, idle).find_behind("orders", 60)) == is_behind
