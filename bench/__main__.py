@@ -16,6 +16,7 @@ from bench import machine
 from bench.commands import (
     add,
     batches,
+    confirm,
     consume,
     distance,
     drain,
@@ -51,6 +52,7 @@ COMMANDS = (
     scenarios,
     drain,
     sources,
+    confirm,
     latency,
     distance,
     idle,

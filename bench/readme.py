@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Literal, NamedTuple
 
-from bench.commands import sources
+from bench.commands import confirm, sources
 from bench.handlers import report as handlers_report
 from bench.handlers.cases import PGQUEUER_WITH_INBOX, SYNC
 from bench.runs import Summary
@@ -28,6 +28,7 @@ _RELAYS = {
     },
     "sources-mysql-kafka": {"en": "The same on MySQL", "zh": "同上，使用 MySQL"},
 }
+_WITH_RECEIPTS = {"en": "The same with receipts", "zh": "同上，写入回执"}
 _HANDLERS = {
     "handlers-session": {
         "en": "Handlers: one INSERT through a session, events/s",
@@ -96,6 +97,10 @@ def _compare_libraries(results: Results, language: Language) -> Iterator[Compari
             sides = ("polling", "tuned", "batching")
             relay, *debezium = (sources.read_figure(summary, side, "events_per_second") for side in sides)
             yield Comparison(labels[language], ours=relay, theirs=max(debezium), peer="Debezium")
+
+    if summary := results.get("confirm-mysql"):
+        relay, _, with_receipts = confirm.read_figures(summary)
+        yield Comparison(_WITH_RECEIPTS[language], ours=relay, theirs=with_receipts, peer="Debezium + `confirm`")
 
     for name, labels in _HANDLERS.items():
         if summary := results.get(name):

@@ -16,7 +16,7 @@ class Run(NamedTuple):
 
     @property
     def needs_kafka_connect(self) -> bool:
-        return self.arguments.startswith("sources")
+        return self.arguments.startswith(("sources", "confirm"))
 
 
 _SOURCES = "--sides polling two tuned batching --events 100000 --rounds 3"
@@ -40,6 +40,8 @@ RUNS = (
     Run("handlers-network-equal-connections", "handlers network-equal-connections --seconds 5", 70),
     Run("handlers-connection", "handlers connection --seconds 5", 90),
     Run("handlers-batch", "handlers batch --seconds 2", 40),
+    Run("handlers-connection-batch-20", "handlers connection-batch-20 --seconds 2", 35),
+    Run("handlers-network-batch-20", "handlers network-batch-20 --seconds 2", 40),
     Run("handlers-asyncpg", "handlers asyncpg --seconds 2", 25),
     Run("handlers-equal-concurrency", "handlers equal-concurrency --seconds 2", 30),
     Run("handlers-wait-session", "handlers wait-session --seconds 3", 60),
@@ -48,11 +50,15 @@ RUNS = (
     Run("handlers-read-wait-equal-connections", "handlers read-wait-equal-connections --seconds 3", 45),
     Run("sources-postgres-kafka", f"sources --database postgres {_SOURCES}", 720),
     Run("sources-mysql-kafka", f"sources --database mysql {_SOURCES}", 750),
+    Run("confirm-mysql", "confirm --database mysql", 150),
+    Run("confirm-postgres", "confirm --database postgres", 130),
     Run("distance", "distance", 520),
     Run("write-postgres", f"write --database postgres {_WRITE}", 28),
     Run("write-mysql", f"write --database mysql {_WRITE}", 38),
     Run("add-postgres", "add --database postgres", 25),
     Run("add-mysql", "add --database mysql", 35),
+    Run("rows-postgres", "rows --database postgres", 25),
+    Run("rows-mysql", "rows --database mysql", 25),
     Run("takeover", "takeover --rounds 3", 60),
     Run("tasks", "tasks", 330),
     Run("consume-postgres", "consume --database postgres --events 10000 --rounds 3", 45),

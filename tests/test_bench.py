@@ -15,7 +15,7 @@ from sqlalchemy import Engine, NullPool, create_engine, insert, select, text
 from bench.__main__ import main, parser
 from bench.bulk import BulkSpec, Filler, bulk, insert_hold, make_ready
 from bench.chart import Bar, bar_chart
-from bench.commands import peers, sources
+from bench.commands import confirm, peers, sources
 from bench.commands.drain import Task, alternate_sides, format_table, summarize, verify
 from bench.commands.figures import render_charts, render_sections
 from bench.commands.latency import latency_percentiles
@@ -397,6 +397,26 @@ class TestSources:
         assert "two relays" in render_charts(results)["benchmark-throughput.svg"]
 
 
+@pytest.mark.timeout(600)
+@pytest.mark.usefixtures("mysql_url", "kafka_url")
+def test_debezium_is_also_measured_with_its_receipts(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["confirm", "--database=mysql", "--events=2000", "--warm-up=2000", "--rounds=1", "--json"]) == 0
+
+    summary = json.loads(capsys.readouterr().out)
+    _relay, debezium, with_receipts = confirm.read_figures(summary)
+    assert 0 < with_receipts.value < debezium.value
+    assert "| MySQL → Kafka |" in render_sections({"confirm": summary})["confirm"]
+
+
+@pytest.mark.usefixtures("postgres_url", "mysql_url")
+@pytest.mark.parametrize("server", ["postgres", "mysql"])
+def test_the_cost_of_published_rows_includes_the_server(server: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["rows", "--database", server, "--rounds", "3", "--json"]) == 0
+
+    times = json.loads(capsys.readouterr().out)["milliseconds"]
+    assert 0 < times["plain save, server"] < times["plain update, server"] < times["published update, server"]
+
+
 @pytest.mark.usefixtures("postgres_url")
 def test_add_is_compared_with_a_hand_written_insert(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["add", "--rounds", "1", "--transactions", "1", "--json"]) == 0
@@ -422,7 +442,7 @@ class TestHandlers:
         "case",
         [
             *("latency", "latency-session", "wait", "session", "connection", "network", "read-wait-equal-connections"),
-            *("batch", "asyncpg", "equal-concurrency"),
+            *("batch", "connection-batch-20", "network-batch-20", "asyncpg", "equal-concurrency"),
         ],
     )
     def test_every_contender_is_measured_and_shown(self, case: str, capsys: pytest.CaptureFixture[str]) -> None:

@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Any
 
 from bench.chart import Bar, bar_chart
-from bench.commands import add, distance, scale, sizing, sources, tasks, web, week
+from bench.commands import add, confirm, distance, rows, scale, sizing, sources, tasks, web, week
 from bench.commands.record import load_results
 from bench.handlers import report as handlers_report
+from bench.handlers.cases import SYNC, WITHOUT_BATCH
 from bench.peers import report
 from bench.processes.child import CHECKOUT
 from bench.readme import render_speed
@@ -23,6 +24,7 @@ from bench.tables import NOT_RECORDED, Figure, Results, Row, describe_recordings
 PAGE = CHECKOUT / "docs" / "internals" / "benchmarks.md"
 IMAGES = CHECKOUT / "docs" / "images"
 END = "<!-- end -->"
+ON_OTHER_PAGES = ("sizing", "rows")
 SERVERS = {
     "postgres": "PostgreSQL",
     "mysql": "MySQL",
@@ -44,6 +46,10 @@ SENDERS = {
 SENDER_CHARTS = {
     "benchmark-throughput.svg": "Events per second from a backlog, for Pillarbox and Debezium",
     "benchmark-latency.svg": "Median milliseconds from commit to consumer, for Pillarbox and Debezium",
+}
+BATCH_CONDITIONS = {
+    "handlers-connection-batch-20": "with a `Connection`",
+    "handlers-network-batch-20": "with a session across a {delay_ms:g} ms network",
 }
 FAULTS = {
     "kill": "`kill -9`, with a second relay running",
@@ -109,6 +115,7 @@ def render_files(results: Results) -> dict[Path, str]:
         PAGE: render_sections(results),
         CHECKOUT / "docs/operations/scaling.md": {"day": sizes["day"], "capacity": render_capacity(results)},
         CHECKOUT / "docs/reference/databases.md": {"event": sizes["event"]},
+        CHECKOUT / "docs/reference/published-rows.md": {"rows": sizes["rows"]},
         CHECKOUT / "README.md": {"speed": render_speed(results, "en")},
         CHECKOUT / "README.zh-CN.md": {"speed": render_speed(results, "zh")},
     }
@@ -172,6 +179,7 @@ def render_sections(results: Results) -> dict[str, str]:
     return {
         "peers": _peers(_of_kind(results, "peers")),
         "senders": charts + table("sources", _senders, "Route", "Sender", *senders),
+        "confirm": table("confirm", confirm.rows, *confirm.HEADINGS),
         "distance": table("distance", distance.rows, *distance.HEADINGS),
         "web": _web(results["web"]) if "web" in results else NOT_RECORDED,
         "idle": table("idle", _idle, "Database", "Relay, share of a core", "Database server, share of a core"),
@@ -195,11 +203,16 @@ def render_sections(results: Results) -> dict[str, str]:
 
 
 def render_sizing_sections(results: Results) -> dict[str, str]:
-    """Return the tables of the sizing page by section name."""
-    summaries = _of_kind(results, "sizing")
-    headings = ("", *(f"{SERVERS[name]} {version}" for run in summaries for name, version in run["versions"].items()))
+    """Return the tables that have one column for each database and stand outside the benchmarks page, by name."""
     sections = {}
-    for section, describe in (("event", sizing.describe_event), ("day", sizing.describe_day)):
+    for section, kind, describe in (
+        ("event", "sizing", sizing.describe_event),
+        ("day", "sizing", sizing.describe_day),
+        ("rows", "rows", rows.describe),
+    ):
+        summaries = _of_kind(results, kind)
+        versions = [pair for summary in summaries for pair in summary["versions"].items()]
+        headings = ("", *(f"{SERVERS[name]} {version}" for name, version in versions))
         columns = [*map(describe, summaries)]
         labels = columns[0] if columns else ()
         table = markdown_table(headings, ((label, *(column[label] for column in columns)) for label in labels))
@@ -214,7 +227,16 @@ def render_capacity(results: Results) -> str:
         return NOT_RECORDED
     rate = handlers_report.read_figures(results["handlers-session"])["Pillarbox, sync"].value
     link = "[benchmark](../internals/benchmarks.md#the-database-broker)"
-    return f"With one INSERT per event, a process handles **{rate:,.0f} events per second** in the {link}."
+    text = f"With one INSERT per event, a process handles **{rate:,.0f} events per second** in the {link}."
+
+    gains = []
+    for name, condition in BATCH_CONDITIONS.items():
+        if summary := results.get(name):
+            figures = handlers_report.read_figures(summary)
+            gain = figures[SYNC.name].value / figures[WITHOUT_BATCH.name].value
+            gains.append(f"{gain:.1f} {condition.format_map(summary)}")
+
+    return f"{text} `batch=20` multiplied the rate by {', and by '.join(gains)}." if gains else text
 
 
 def _of_kind(results: Results, kind: str) -> list[Summary]:
@@ -378,7 +400,7 @@ def _comparison(label: str, rate: Figure, baseline: Figure) -> Row:
 
 
 def _servers(results: Results) -> str:
-    summaries = [summary for summary in results.values() if summary["bench"] != "sizing"]  # It has its own page.
+    summaries = [summary for summary in results.values() if summary["bench"] not in ON_OTHER_PAGES]
     versions = {f"Python {summary['machine']['python']}" for summary in summaries}
     for summary in summaries:
         for name, version in summary.get("versions", {}).items():

@@ -133,8 +133,11 @@ class SideRunner:
     broker: Broker
     connect: str = ""
 
-    def measure_backlog(self, side: str) -> Figures:
-        """Measure the rate on a backlog. Raise RuntimeError unless every event arrives exactly once."""
+    def measure_backlog(self, side: str, afterwards: Callable[[str], Figures] | None = None) -> Figures:
+        """Measure the rate on a backlog. Raise RuntimeError unless every event arrives exactly once.
+
+        ``afterwards`` gets the database's URL while the sender still runs, and returns further figures.
+        """
         options = self.options
         events = options.events // 4 if side == "untuned" else options.events
         backlog = BulkSpec(0, events, self.broker.destination, chunk=options.per_transaction, after=WARM_UP_EVENTS)
@@ -147,7 +150,8 @@ class SideRunner:
                 sender = stack.enter_context(self._prepare_sender(side, url))
                 bulk(url, replace(backlog, in_binary_log=side in DEBEZIUM))
 
-            return self._drain(sender, url, events)
+            figures = self._drain(sender, url, events)
+            return figures | afterwards(url) if afterwards else figures
 
     def measure_latency(self, side: str) -> Figures:
         """Measure the latency at a steady rate, with a sender and a database that have had no backlog."""

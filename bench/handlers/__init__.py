@@ -38,6 +38,7 @@ class Worker(NamedTuple):
         connections: The number of database connections for handlers, or None for the library's default.
         concurrency: The number of handlers that run at a time, or None for the library's default.
         takes_batches: The handler gets a list of events, and inserts their rows in one call. Only for Pillarbox.
+        batch: The number of events that may share a transaction, or None for the default. Only for Pillarbox.
         async_driver: Replaces psycopg in an async worker. Only for Pillarbox.
     """
 
@@ -53,6 +54,7 @@ class Worker(NamedTuple):
     connections: int | None
     concurrency: int | None
     takes_batches: bool
+    batch: int | None
     async_driver: str | None
 
     def open_log(self) -> Callable[[dict[str, Any]], object]:

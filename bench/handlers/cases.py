@@ -17,6 +17,7 @@ class Contender(NamedTuple):
         commits_once: A handler's writes are committed once, even if the worker crashes.
         keeps_order: The events of a key are handled in order.
         has_waiting_events: Events of other keys wait for a retry while the worker is measured.
+        batch: The value of ``ConsumerSettings.batch``.
     """
 
     name: str
@@ -25,6 +26,7 @@ class Contender(NamedTuple):
     commits_once: bool = False
     keeps_order: bool = False
     has_waiting_events: bool = False
+    batch: int | None = None
     python: str = sys.executable
 
     @property
@@ -69,6 +71,8 @@ def _with_and_without_retries(contender: Contender) -> tuple[Contender, ...]:
 
 
 _WRITERS = (SYNC, ASYNC, PGQUEUER_WITH_INBOX, PGQUEUER)
+WITHOUT_BATCH = SYNC._replace(name="Pillarbox, without batch")
+_WITH_AND_WITHOUT_BATCH = (SYNC._replace(batch=20), WITHOUT_BATCH, PGQUEUER_WITH_INBOX)
 
 CASES = {
     "latency": Case((SYNC, ASYNC, PGQUEUER), is_latency=True),
@@ -79,6 +83,8 @@ CASES = {
     "session": Case((SYNC, ASYNC, HAND_WRITTEN, DBOS, PGQUEUER_WITH_INBOX, PGQUEUER), insert="session"),
     "connection": Case(_WRITERS, insert="connection"),
     "batch": Case((SYNC, ASYNC, PGQUEUER_WITH_INBOX), insert="connection", takes_batches=True),
+    "connection-batch-20": Case(_WITH_AND_WITHOUT_BATCH, insert="connection"),
+    "network-batch-20": Case(_WITH_AND_WITHOUT_BATCH, insert="session", delay_ms=2),
     "asyncpg": Case((ASYNC, PGQUEUER_WITH_INBOX), insert="session", async_driver="asyncpg"),
     "equal-concurrency": Case((SYNC, ASYNC, PGQUEUER_WITH_INBOX), waits=True, insert="session", concurrency=15),
     "wait-session": Case(_WRITERS, waits=True, insert="session"),

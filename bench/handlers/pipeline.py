@@ -136,6 +136,7 @@ def start_pipeline(contender: Contender, case: Case, server: str = "postgres") -
             connections=case.connections,
             concurrency=case.concurrency,
             takes_batches=case.takes_batches,
+            batch=contender.batch,
             async_driver=case.async_driver,
         )
         module = f"bench.handlers.with_{contender.package}"

@@ -20,6 +20,8 @@ LABELS = {
     "network-equal-connections": "INSERT through a session, {delay_ms:g} ms network, {connections} connections each",
     "connection": "INSERT through the cheapest connection",
     "batch": "INSERT through the cheapest connection, Pillarbox with `on_batch`",
+    "connection-batch-20": "INSERT through the cheapest connection, Pillarbox with `batch=20`",
+    "network-batch-20": "INSERT through a session, {delay_ms:g} ms network, Pillarbox with `batch=20`",
     "asyncpg": "INSERT through a session, Pillarbox on asyncpg",
     "equal-concurrency": "Waits 50 ms, then INSERT, 15 handlers at a time",
     "wait-session": "Waits 50 ms, then INSERT",

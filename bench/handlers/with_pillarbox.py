@@ -49,7 +49,7 @@ def run_worker(worker: Worker) -> None:
         url = url.set(drivername=f"postgresql+{worker.async_driver}")
 
     app = Pillarbox((create_async_engine if worker.is_async else create_engine)(url), broker="database")
-    settings = ConsumerSettings(workers=worker.concurrency or worker.connections)
+    settings = ConsumerSettings(workers=worker.concurrency or worker.connections, batch=worker.batch)
     consumer = app.consumer("bench", sources=[worker.queue], settings=settings)
     if worker.takes_batches:
         consumer.on_batch("order.created")(_batch_handler(worker))

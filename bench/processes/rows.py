@@ -11,8 +11,10 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
+from pathlib import Path
 from statistics import median
 from typing import Any
 
@@ -28,6 +30,12 @@ from pillarbox import event_type
 ROWS = 1_000
 SAVES = 200
 EVENTS = 10
+SERVER_THREADS = {
+    "postgresql": "SELECT pg_backend_pid()",
+    "mysql": "SELECT thread_os_id FROM performance_schema.threads WHERE processlist_id = CONNECTION_ID()",
+}
+
+Figures = dict[str, float]
 
 
 @event_type("product.changed", aggregate="product", to="products")
@@ -69,10 +77,38 @@ def create_model(name: str, *mixins: type) -> Any:
     return model
 
 
-def measure_cpu_ms(work: Callable[[], object]) -> float:
-    started_at = time.process_time()
-    work()
-    return (time.process_time() - started_at) * 1_000
+def find_server_clock() -> Path | None:
+    """Return the file with the CPU time of the connection's process or thread, if a local server names that."""
+    if connection.vendor not in SERVER_THREADS or connection.settings_dict["HOST"] not in ("127.0.0.1", "localhost"):
+        return None
+
+    with connection.cursor() as cursor:
+        cursor.execute(SERVER_THREADS[connection.vendor])
+        row = cursor.fetchone()
+
+    return path if row and (path := Path(f"/proc/{row[0]}/schedstat")).exists() else None
+
+
+def measure_cpu_ms(name: str, work: Callable[[], object], count: int = 1, clock: Path | None = None) -> Figures:
+    """Return Python's CPU time for one of ``count`` runs of the work, and the server's if there is a ``clock``."""
+
+    def read_nanoseconds() -> Figures:
+        server = {f"{name}, server": int(clock.read_text().split()[0])} if clock else {}
+        return {name: time.process_time_ns(), **server}
+
+    before = read_nanoseconds()
+    for _ in range(count):
+        work()
+    return {key: (value - before[key]) / 1e6 / count for key, value in read_nanoseconds().items()}
+
+
+def change(row: Any) -> None:
+    row.stock += 1
+    row.save()
+
+
+def change_all(model: Any) -> None:
+    model.objects.update(stock=models.F("stock") + 1)
 
 
 def measure_latency_ms(row: Any) -> list[float]:
@@ -92,8 +128,7 @@ def measure_latency_ms(row: Any) -> list[float]:
     for number in range(EVENTS):
         time.sleep(0.7 + number / 100)
         before = count_receipts()
-        row.stock += 1
-        row.save()
+        change(row)
         started_at = time.monotonic()
         while count_receipts() == before and time.monotonic() - started_at < 10:
             time.sleep(0.003)
@@ -120,16 +155,19 @@ def main(database_url: str, rounds: int) -> dict[str, float]:
     for model in sides.values():
         model.objects.bulk_create(model(name=f"product {number}") for number in range(ROWS))
 
-    samples = defaultdict(list)
+    clock = find_server_clock()
+    measurements = []
     for _ in range(rounds):
         for side, model in sides.items():
-            row = model.objects.first()
-            saves = measure_cpu_ms(lambda row=row: [row.save() for _ in range(SAVES)])  # type: ignore[misc]
-            samples[f"{side} save"].append(saves / SAVES)
+            measurements.append(measure_cpu_ms(f"{side} save", partial(change, model.objects.first()), SAVES, clock))
             build()
-            update = measure_cpu_ms(lambda model=model: model.objects.update(stock=models.F("stock") + 1))  # type: ignore[misc]
-            samples[f"{side} update"].append(update)
-        samples["build"].append(measure_cpu_ms(build))
+            measurements.append(measure_cpu_ms(f"{side} update", partial(change_all, model), clock=clock))
+        measurements.append(measure_cpu_ms("build", build))
+
+    samples = defaultdict(list)
+    for figures in measurements:
+        for name, milliseconds in figures.items():
+            samples[name].append(milliseconds)
 
     latencies = measure_latency_ms(sides["published"].objects.first())
     results = {name: median(values) for name, values in samples.items()}
