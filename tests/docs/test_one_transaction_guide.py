@@ -1,5 +1,6 @@
 """The guide's recipe puts code that commits and its event into one transaction."""
 
+import asyncio
 from contextlib import nullcontext
 
 import pytest
@@ -7,6 +8,7 @@ from fastapi import FastAPI
 from fastapi.testclient import TestClient
 from sqlalchemy import create_engine, event, text
 from sqlalchemy.exc import IntegrityError
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
 from pillarbox import Event, Pillarbox, after_commit, sqlite_engine
@@ -32,7 +34,7 @@ class Shop:
 
         self.guide = {"engine": self.engine, "SessionLocal": sessions}
         for _, code in blocks(ROOT / "docs" / "guides" / "adding-events.md"):
-            if "one_transaction" in code:
+            if "one_transaction" in code or "one_async_transaction" in code:
                 exec(code.partition("\nwith one_transaction")[0], self.guide)
 
     def create_pages(self, session):
@@ -95,3 +97,24 @@ def test_a_request_whose_commit_fails_does_not_report_success(shop):
     with TestClient(app, raise_server_exceptions=False) as client:
         assert (client.post("/").status_code, shop.count_pages_and_events()) == (500, [0, 0])
         assert (client.post("/").status_code, shop.count_pages_and_events()) == (200, [2, 1])
+
+
+@pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
+@pytest.mark.parametrize(("fails", "counts"), [(False, [1, 1]), (True, [0, 0])])
+def test_the_async_form_commits_the_rows_and_the_event_together(shop, fails, counts):
+    async def place_order():
+        engine = create_async_engine(shop.engine.url.set(drivername="postgresql+asyncpg"))
+        sessions = async_sessionmaker(engine)
+        shop.guide.update(async_engine=engine, AsyncSessionLocal=sessions)
+        with pytest.raises(KeyError) if fails else nullcontext():
+            async with shop.guide["one_async_transaction"]() as session:
+                await session.execute(text("INSERT INTO page VALUES ('first')"))
+                await session.commit()
+                await Pillarbox(sessions, broker="database").add(session, Event({}, type="t"), to="pages")
+                if fails:
+                    raise KeyError
+        await engine.dispose()
+
+    asyncio.run(place_order())
+
+    assert shop.count_pages_and_events() == counts

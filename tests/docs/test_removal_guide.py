@@ -10,20 +10,20 @@ from tests.support.docs.code_blocks import blocks
 from tests.support.docs.guides import GUIDES, run_python
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
-    ("database_name", "scheme"),
+    ("database_name", "scheme", "missing"),
     [
-        ("postgres", "postgres"),
-        pytest.param("postgres", "postgresql+psycopg2", marks=pytest.mark.long),
-        pytest.param("mysql", "mysql", marks=pytest.mark.long),
-        pytest.param("mariadb", "mariadb", marks=pytest.mark.long),
-        pytest.param("sqlite", "sqlite", marks=pytest.mark.long),
+        ("postgres", "postgres", "psycopg"),
+        pytest.param("postgres", "postgres", "psycopg2", marks=pytest.mark.long),
+        pytest.param("postgres", "postgresql+psycopg2", "psycopg", marks=pytest.mark.long),
+        pytest.param("mysql", "mysql", "MySQLdb", marks=pytest.mark.long),
+        pytest.param("mariadb", "mariadb", "MySQLdb", marks=pytest.mark.long),
+        pytest.param("sqlite", "sqlite", "psycopg", marks=pytest.mark.long),
     ],
     indirect=["database_name"],
 )
 def test_the_script_drops_only_the_tables_of_pillarbox(
-    database_url: str, scheme: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    database_url: str, scheme: str, missing: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine = create_engine(database_url, poolclass=NullPool)
     install(engine)
@@ -33,7 +33,7 @@ def test_the_script_drops_only_the_tables_of_pillarbox(
     url = make_url(database_url).set(drivername=scheme)
     monkeypatch.setenv("PILLARBOX_DATABASE", url.render_as_string(hide_password=False))
     ((_, script),) = blocks(GUIDES / "removing.md")
-    run_python(tmp_path, "-c", script)
+    run_python(tmp_path, "-c", f"import sys; sys.modules[{missing!r}] = None\n{script}")
 
     assert inspect(engine).get_table_names() + inspect(engine).get_view_names() == ["outbox_of_the_application"]
 
