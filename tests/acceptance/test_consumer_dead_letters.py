@@ -14,7 +14,7 @@ from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy, install, r
 from pillarbox.core.relay.sql.repair.failures import FailureFilter
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.ops.repair.plan import make_plan
-from pillarbox.ops.sql.failures import ConsumerOwner, Failures
+from pillarbox.ops.sql.failures import Failures, Owner
 from pillarbox.support.config import Config
 from pillarbox.wiring.databases import open_tables
 from tests.support.cli.incidents import until
@@ -148,7 +148,7 @@ def test_an_action_leaves_out_a_dead_letter_that_failed_after_the_confirmation(s
     shop.park(parked_event("a-1", "a", "KeyError: 1"), parked_event("b-1", "b", "KeyError: 1"))
     shop.park(parked_event("c-1", "c", "KeyError: 1", delay=1))  # A retry stays selected although it fails again.
     with open_tables(Config(database=shop.database), "inbox") as transactions:
-        plan = make_plan(Failures([ConsumerOwner(transactions, "stock")]), "discard", FailureFilter())
+        plan = make_plan(Failures([Owner(transactions, "stock")]), "discard", FailureFilter())
         shop.execute("UPDATE pillarbox_inbox_parked SET failed_at = '2999-01-01 00:00:00.000' WHERE event_id <> 'b-1'")
         assert plan.apply(by="ann", reason="spam").changed == 2
     assert states(shop) == {"a-1": "DEAD"}

@@ -71,7 +71,7 @@ def test_errors_that_differ_only_in_numbers_are_grouped_together(inline: Inline,
         (4, "permanent: 1,048,577 bytes"),
         (2, "unknown: timed out"),
     ]
-    assert "1,048,577 bytes" in inline.run("failures", "list", "--group-by", "reason", env=shop.env).out
+    assert "1,048,577 in 2" in inline.run("failures", "list", "--group-by", "reason", env=shop.env).out
     assert len(inline.run("failures", "list", "--key", "1", "--json", env=shop.env).json["failures"]) == 3
     result = inline.run("failures", "replay", "--key", "1", "--yes", env=shop.env).assert_stderr(
         "1 event may have arrived"

@@ -369,7 +369,7 @@ def test_resolving_a_started_effect_requires_force(engine: Engine, crash_at: Cal
     with engine.begin() as connection:
         with pytest.raises(EffectNotFoundError, match="--force"):
             resolve(connection, effect_id, Decision("refused", "anna", "sold out"))
-        resolve(connection, effect_id, Decision("refused", "anna", "sold out"), started=True)
+        resolve(connection, effect_id, Decision("refused", "anna", "sold out"), force=True)
         with pytest.raises(EffectNotFoundError):
             read_details(connection, "nothing")
     with pytest.raises(EffectRefusedError, match="sold out"):

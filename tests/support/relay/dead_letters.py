@@ -9,7 +9,7 @@ from pillarbox.core.relay.sql.repair.failures import FailureFilter, iter_failed_
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.repair.actions import Action
 from pillarbox.ops.repair.plan import make_plan
-from pillarbox.ops.sql.failures import Failures, RelayOwner
+from pillarbox.ops.sql.failures import Failures, Owner
 
 
 def replay_matching(connection: Connection, criteria: FailureFilter, *, by: str, reason: str) -> int:
@@ -18,5 +18,5 @@ def replay_matching(connection: Connection, criteria: FailureFilter, *, by: str,
 
 
 def repair(engine: Engine, action: Action, **criteria: Any) -> int:
-    plan = make_plan(Failures([RelayOwner(Transactions(engine))]), action, FailureFilter(**criteria))
+    plan = make_plan(Failures([Owner(Transactions(engine))]), action, FailureFilter(**criteria))
     return plan.apply(by="ann", reason="checked").changed

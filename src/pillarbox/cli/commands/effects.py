@@ -89,7 +89,7 @@ def resolve_effect(
     context: CommandContext,
     effect_id: EffectId,
     done: Annotated[
-        str | None, option("--done JSON", "The call succeeded with this response (null if there is none).")
+        str | None, option("--done JSON", "The call succeeded with this response, such as '\"paid\"' or null.")
     ] = None,
     not_done: Annotated[
         bool, option("--not-done", "The call changed nothing. The consumer repeats it when you replay the event.")
@@ -101,14 +101,14 @@ def resolve_effect(
         ),
     ] = False,
     force: Annotated[
-        bool, option("--force", "Also resolve an effect in the state `started`. Its process must have stopped.")
+        bool, option("--force", "Resolve a `started` effect whose process has stopped, or correct a --done result.")
     ] = False,
     by: By = "",
     reason: Reason = "not given",
 ) -> Result:
     """Record the actual outcome of an effect.
 
-    Afterwards, replay the event so that the consumer can finish processing it.
+    Afterwards, replay the event so that the consumer can finish it. Until then, you can correct the result.
     """
     outcomes_given = [done is not None, not_done, refused]
     if sum(outcomes_given) != 1:
@@ -125,7 +125,7 @@ def resolve_effect(
         decision = Decision("not_done", by=by, reason=reason)
 
     with open_tables(_find_inbox(context, effect_id), "inbox") as inbox:
-        previous = inbox.write(lambda connection: resolve(connection, effect_id, decision, started=force))
+        previous = inbox.write(lambda connection: resolve(connection, effect_id, decision, force=force))
 
     data = {
         "resolved": effect_id,

@@ -206,13 +206,14 @@ class Effect(NamedTuple):
 
 
 class Resolution(NamedTuple):
-    """An operator's decision about an effect."""
+    """An operator's decision about an effect. ``error`` is the class of the error that had left it in doubt."""
 
     resolved_at: datetime
     resolved_by: str
     reason: str
     previous_state: str
     verdict: str
+    error: str | None = None
 
 
 class EffectDetails(NamedTuple):
@@ -260,7 +261,7 @@ def read_effect_details(connection: Connection, effect_id: str) -> EffectDetails
     if row is None:
         return None
 
-    columns = inbox_audit.c["acted_at", "acted_by", "reason", "previous_state", "verdict"]
+    columns = inbox_audit.c["acted_at", "acted_by", "reason", "previous_state", "verdict", "error"]
     entries = connection.execute(select(*columns).where(inbox_audit.c.effect_id == effect_id))
     # With ORDER BY, PostgreSQL would read the whole log through the index on the time.
     history = sorted(entries, key=lambda entry: entry.acted_at)

@@ -24,10 +24,10 @@ def list_holds(connection: Connection, *, limit: int, key: str | None = None, of
     return HeldPage(holds.read_holds(connection, limit, key, offset), holds.count_holds(connection, key))
 
 
-def list_consumer_holds(connection: Connection, limit: int, offset: int = 0) -> list[HeldPage]:
+def list_consumer_holds(connection: Connection, limit: int, key: str | None = None, offset: int = 0) -> list[HeldPage]:
     """Return a page of the holds of each consumer in this database, which does not need to have an inbox."""
     pages = []
     for consumer in consumer_failures.list_consumers(connection):
-        hashes, total = consumer_failures.find_holds(connection, consumer, limit, offset)
+        hashes, total = consumer_failures.find_holds(connection, consumer, limit, offset, key)
         pages.append(HeldPage(consumer_failures.read_holds(connection, consumer, hashes), total))
     return pages

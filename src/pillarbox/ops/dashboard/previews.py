@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Final
 
 from sqlalchemy import Connection
 
 from pillarbox.core.relay.sql.repair.changes import ordering_key_of
-from pillarbox.core.relay.sql.repair.failures import FailureFilter, iter_failed_rows
+from pillarbox.core.relay.sql.repair.failures import FailureFilter
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.sql import events
 from pillarbox.db.sql.deliveries import (
@@ -21,18 +22,18 @@ from pillarbox.db.sql.deliveries import (
     read_row_ids_due_next,
 )
 from pillarbox.db.sql.orphans import find_known_orphans
+from pillarbox.effects.sql.records import find_steps_in_doubt
 from pillarbox.events.partitions import UNORDERED
-from pillarbox.ops.repair.actions import ConsumerSnapshot, FailureSnapshot, RelayFailureSnapshot
-from pillarbox.ops.sql import consumer_failures, holds
-from pillarbox.ops.sql.audit import name_events
+from pillarbox.ops.repair import effects
+from pillarbox.ops.repair.actions import FailureSnapshot, prepend_held, record_rows
+from pillarbox.ops.sql import consumer_failures, holds, inbox
 from pillarbox.ops.sql.failure_groups import (
     FailureGroups,
     FailureSummary,
-    Grouper,
-    from_outbox_row,
-    from_parked_row,
-    group_consumer_failures,
-    reason_id,
+    Selection,
+    group_failures,
+    iter_rows,
+    summarize,
 )
 
 MAX_DELIVERIES: Final = 2_000
@@ -51,88 +52,84 @@ class FailurePreview:
 
     Attributes:
         groups: All of the failures, grouped by error.
-        named_events: The first event IDs and the number of the others, for the audit log.
+        held: The held events in `snapshot`, counted by consumer, destination and type.
         content: The headers and payload of the first example.
         held_events: The number of deliveries (not events) that the failures block.
         held_keys: The number of distinct keys among the held deliveries.
         released: The number of dead letters that later events of their keys may have overtaken.
         traceback: The traceback of the first example, if a consumer's handler failed.
+        in_doubt: The number of failures that have an effect in doubt.
+        correctable: The effects of the first example whose result an operator has entered.
     """
 
     snapshot: FailureSnapshot
     examples: Sequence[FailureSummary]
     groups: FailureGroups
-    named_events: str
-    content: events.EventContent | None
-    held_events: int
-    held_keys: int
-    released: int
+    held: Counter[tuple[str | None, str, str]]
+    content: events.EventContent | None = None
+    held_events: int = 0
+    held_keys: int = 0
+    released: int = 0
     traceback: str = ""
+    in_doubt: int = 0
+    correctable: Sequence[inbox.EffectRow] = ()
 
 
-def preview_relay_failures(
-    connection: Connection, selection: FailureFilter | Sequence[str], destination: str, reason: str
+def preview_failures(
+    connection: Connection,
+    consumer: str | None,
+    selection: Selection,
+    only: Callable[[FailureSummary], bool],
+    with_held: bool,
 ) -> FailurePreview:
-    """Preview a destination's oldest failures.
+    """Preview the oldest failures of a consumer or of the relay, for which `only` returns True.
 
-    If `reason` is not empty, include only the failures whose error has that `reason_id`.
+    `with_held` adds the events that are held behind them. Those come first, so a failure that does not fit within
+    `MAX_DELIVERIES` keeps holding the rest.
     """
-    scanned = islice(iter_failed_rows(connection, selection), _MAX_ROWS_SCANNED)
-    matches = (row for row in scanned if row.destination.name == destination and reason in ("", reason_id(row.error)))
-    rows = list(islice(matches, MAX_DELIVERIES))
+    scanned = islice(iter_rows(connection, consumer, selection), None if consumer else _MAX_ROWS_SCANNED)
+    rows = list(islice((row for row in scanned if only(summarize(row))), MAX_DELIVERIES))
+    selected = prepend_held(connection, rows) if with_held else rows
+    snapshot, grouper = record_rows(connection, consumer, islice(selected, MAX_DELIVERIES))
+
+    preview = FailurePreview(snapshot, list(map(summarize, rows[:MAX_EXAMPLES])), grouper.result(), grouper.held)
+    if not rows:
+        return preview
+    if consumer:
+        return _add_consumer_details(connection, preview, consumer, rows)
 
     held = holds.read_held_rows(connection, map(ordering_key_of, rows), MAX_HELD_COUNTED)
-    content = events.read_content(connection, rows[0].id) if rows else None
-    held_keys = len({key for key, _ in held})
-    failures = [from_outbox_row(row) for row in rows]
-    return FailurePreview(
-        snapshot=RelayFailureSnapshot.of(connection, rows),
-        examples=failures[:MAX_EXAMPLES],
-        groups=_group(failures),
-        named_events=name_events([failure.event_id for failure in failures]),
-        content=content,
+    return replace(
+        preview,
+        content=events.read_content(connection, rows[0].id),
         held_events=len(held),
-        held_keys=held_keys,
+        held_keys=len({key for key, _ in held}),
         released=holds.count_released(connection, rows),
     )
 
 
-def preview_consumer_failures(
-    connection: Connection, consumer: str, selection: FailureFilter | Sequence[str], reason: str
+def _add_consumer_details(
+    connection: Connection, preview: FailurePreview, consumer: str, rows: Sequence[consumer_failures.ConsumerFailureRow]
 ) -> FailurePreview:
-    """Like `preview_relay_failures`, for a consumer."""
-    scanned = consumer_failures.iter_failed_rows(connection, consumer, selection)  # A consumer limits their number.
-    matches = (row for row in scanned if reason in ("", reason_id(row.error)))
-    rows = list(islice(matches, MAX_DELIVERIES))
-    held = consumer_failures.count_held(connection, consumer, [row.key_hash for row in rows])
-
+    event_id = rows[0].event_id
     content = None
-    traceback = ""
-    message = consumer_failures.read_message(connection, consumer, rows[0].event_id) if rows else None
-    if message:
+    if message := consumer_failures.read_message(connection, consumer, event_id):
         shown = message.payload[:_PAYLOAD_PREVIEW_BYTES]
         content = events.EventContent(message.content_type, message.headers, len(message.payload), shown)
-        traceback = "".join(consumer_failures.read_tracebacks(connection, consumer, [message.event_id]).values())
 
-    failures = [from_parked_row(row) for row in rows]
-    return FailurePreview(
-        snapshot=ConsumerSnapshot.of(consumer, rows),
-        examples=failures[:MAX_EXAMPLES],
-        groups=_group(failures),
-        named_events=name_events([failure.event_id for failure in failures]),
+    held = consumer_failures.count_held(connection, consumer, [row.key_hash for row in rows])
+    stopped_by_doubt = [row for row in rows if row.cause == "effect-in-doubt"]
+    calls = [call for call in inbox.find_effects(connection, event_id) if call.consumer == consumer]
+    return replace(
+        preview,
         content=content,
         held_events=sum(held),
         held_keys=len(held),
         released=sum(row.key is not None and row.key_hash >= UNORDERED for row in rows),
-        traceback=traceback,
+        traceback=consumer_failures.read_tracebacks(connection, consumer, [event_id]).get(event_id, ""),
+        in_doubt=sum(bool(find_steps_in_doubt(connection, consumer, row.event_id)) for row in stopped_by_doubt),
+        correctable=[call for call in calls if effects.find_correctable(connection, call.effect_id)],
     )
-
-
-def _group(failures: Sequence[FailureSummary]) -> FailureGroups:
-    grouper = Grouper()
-    for failure in failures:
-        grouper.add(failure)
-    return grouper.result()
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,7 +144,7 @@ def group_for_consumers(connection: Connection) -> list[ConsumerReasons]:
     """Group the failures of each consumer in this database."""
     results = []
     for consumer in consumer_failures.list_consumers(connection):
-        groups = group_consumer_failures(connection, consumer, FailureFilter(), limit=MAX_GROUPED)
+        groups = group_failures(connection, consumer, FailureFilter(), limit=MAX_GROUPED)
         examples = [group.event_id for group in groups.reasons[:MAX_GROUPS_SHOWN]]
         results.append(ConsumerReasons(groups, consumer_failures.read_tracebacks(connection, consumer, examples)))
     return results

@@ -15,7 +15,7 @@ from markupsafe import Markup, escape
 
 from pillarbox.core.retention.inbox_pruner import OLD_EVENT_DAYS
 from pillarbox.db.sql.states import EventState
-from pillarbox.errors import InvalidEventIdError
+from pillarbox.errors import InvalidEventIdError, MalformedMessageError
 from pillarbox.ops.dashboard import previews
 from pillarbox.ops.dashboard.http import Response, link
 from pillarbox.ops.dashboard.overview import find_blocker, list_awaited_consumers
@@ -87,6 +87,7 @@ def _environment(language: str) -> Environment:
         format_ranges=format_ranges,
     )
     environment.tests["event_id"] = _is_event_id
+    environment.tests["malformed"] = lambda error: error.startswith(MalformedMessageError.__name__)
     environment.tests["delaying_handlers"] = lambda finding: CAUSES[finding.cause].delays_handling
 
     static_content = b"".join(file.body for _, file in sorted(static_files().items()))

@@ -56,7 +56,7 @@ def events(sources: Sources, query: Fields) -> Context:
     since = _parse_time(query["since"])
     until = _parse_time(query["until"], at_end=True)
     if since and until and since > until:
-        raise HttpError(400, gettext("The start of the period is after its end."))
+        return {"is_reversed": True, "result": QueryResult(()), "lookups": {}, "inboxes": {}}
 
     criteria = EventFilter(
         search_term=query["q"].strip() or None,
@@ -79,6 +79,7 @@ def events(sources: Sources, query: Fields) -> Context:
     complete = all(lookup.value is not None for lookup in lookups.values())
 
     return {
+        "is_reversed": False,
         "result": result,
         "lookups": lookups,
         "deliveries": add_consumer_states(deliveries, states, complete=complete),
@@ -104,8 +105,8 @@ def event(sources: Sources, query: Fields) -> Context:
 
 
 def failures(sources: Sources, query: Fields) -> Context:
-    read_groups = partial(failure_groups.group_relay_failures, criteria=FailureFilter(), limit=previews.MAX_GROUPED)
-    relay_groups = sources.outbox("failures", read_groups, failure_groups.FailureGroups())
+    group = partial(failure_groups.group_failures, consumer=None, criteria=FailureFilter(), limit=previews.MAX_GROUPED)
+    relay_groups = sources.outbox("failures", group, failure_groups.FailureGroups())
     inboxes = _wait_for_results(sources.each_inbox("failures", previews.group_for_consumers))
     by_consumer = [(name, reasons) for name, inbox in inboxes.items() for reasons in inbox.value or ()]
     return {"relay_groups": relay_groups.result(), "inboxes": inboxes, "by_consumer": by_consumer}
@@ -130,8 +131,8 @@ def waiting(sources: Sources, query: Fields) -> Context:
         "scheduled": sources.outbox("scheduled", previews.list_scheduled, []),
         "status": sources.status(),
     }
-    list_consumer_holds = partial(holds.list_consumer_holds, limit=holds.PAGE_SIZE, offset=offset)
-    inboxes = _wait_for_results(sources.each_inbox(f"held {offset}", list_consumer_holds))
+    list_consumer_holds = partial(holds.list_consumer_holds, limit=holds.PAGE_SIZE, key=key, offset=offset)
+    inboxes = _wait_for_results(sources.each_inbox(f"held {offset}", list_consumer_holds, search=key))
     return {**_wait_for_results(queries), "inboxes": inboxes, "offset": offset, "page_size": holds.PAGE_SIZE}
 
 

@@ -111,15 +111,21 @@ class Sources:
     def read_inbox(self, inbox: InboxAccess) -> consumers.InboxFacts:
         return inbox.transactions.read(partial(consumers.read_inbox_facts, optional=inbox.optional))
 
-    def each_inbox(self, name: str, read: Callable[[Connection], T]) -> dict[str, CachedQuery[T]]:
-        """Like `outbox`, for every database that may have an inbox."""
+    def each_inbox(
+        self, name: str, read: Callable[[Connection], T], search: str | None = None
+    ) -> dict[str, CachedQuery[T]]:
+        """Like `outbox`, for every database that may have an inbox. `search` is the user's input to `read`, if any."""
 
         def read_checked(inbox: InboxAccess) -> T:
             if not inbox.optional:
                 inbox.transactions.read(partial(check_schema, part="inbox"))
             return inbox.transactions.read(read)
 
-        return self.query_inboxes(lambda inbox: self._panels.get((name, inbox.name), partial(read_checked, inbox)))
+        def start(inbox: InboxAccess) -> CachedQuery[T]:
+            cache = self._panels if search is None else self._lookups[inbox.name]
+            return cache.get((name, inbox.name, search), partial(read_checked, inbox))
+
+        return self.query_inboxes(start)
 
     def audit_logs(self) -> dict[str, CachedQuery[list[audit.AuditEntry]]]:
         outbox_log = self.outbox("log", audit.read_outbox_entries, list[audit.AuditEntry]())

@@ -24,6 +24,7 @@ from pillarbox.ops.dashboard.site import Site
 from pillarbox.support.config import Config
 from pillarbox.support.listen_address import ListenAddress
 from pillarbox.support.process.background_work import create_thread
+from pillarbox.support.text.commands import OPTIONS, PROGRAM, running_as
 from pillarbox.support.text.i18n import gettext
 
 SESSION_SECONDS: Final = 8 * 3600
@@ -51,6 +52,7 @@ class TokenLogin:
         self._announce = announce
         self._session_seconds = session_seconds
         self._root = f"/{secrets.token_hex(6)}"
+        self._command = PROGRAM.get(), OPTIONS.get()  # The server's thread does not inherit these.
         self._sessions: dict[str, float] = {}  # session ID -> Unix time when it expires
         self._issue_token()
 
@@ -66,7 +68,8 @@ class TokenLogin:
             session_id = request.cookies.get("pillarbox", "")
             logged_in = time.time() < self._sessions.get(session_id, 0.0)
             user = self._user if logged_in else None
-            response = await self._adapter.handle(request, user)
+            with running_as(*self._command):
+                response = await self._adapter.handle(request, user)
 
         await response(scope, receive, send)
 

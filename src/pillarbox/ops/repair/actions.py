@@ -1,20 +1,20 @@
 """Replay, discard or release the failures of the relay, or of one consumer.
 
 An action has two steps. `take_snapshot` records which failures match, so that the operator can confirm them. `apply`
-then changes exactly those. Events that fail after the snapshot, or with another error, are left out.
+then changes exactly those. Events that fail after the snapshot, or whose error no longer fits what was
+shown, are left out.
 """
 
 from __future__ import annotations
 
 import time
-import zlib
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import partial
 from itertools import islice
-from typing import Final, Literal, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple
 
 from sqlalchemy import Connection
 
@@ -31,16 +31,14 @@ from pillarbox.events.partitions import UNORDERED
 from pillarbox.ops.repair.outcomes import CHANGED, RUNNING, Changes, explain_in_consumer, explain_in_relay
 from pillarbox.ops.sql import consumer_failures, consumer_states, inbox
 from pillarbox.ops.sql.consumer_failures import ConsumerFailureRow
-from pillarbox.ops.sql.failure_groups import FailureSummary, Grouper, Selection, from_outbox_row, from_parked_row
-from pillarbox.ops.sql.failures import Owner, RelayOwner
+from pillarbox.ops.sql.failure_groups import FailureSummary, Grouper, Selection, fits, hash_shown, iter_rows, summarize
+from pillarbox.ops.sql.failures import Owner
 from pillarbox.ops.sql.retention import count_old_events
 from pillarbox.support.process.clock import Clock, SystemClock
 
 Action = Literal["replay", "discard", "release"]
 """A replay gives a dead letter a new set of attempts, and makes a retry due now. A discard ends all attempts. A release
 lets the later events of a key overtake its dead letter."""
-
-Row = TypeVar("Row", FailureRow, ConsumerFailureRow)
 
 BATCH_SIZE: Final = 200
 """The maximum number of failures changed in one transaction."""
@@ -62,11 +60,11 @@ class Unfinished(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class RelayFailureSnapshot:
-    """A fixed set of the relay's failures, stored compactly (15 bytes each). It supports `len` and slicing.
+    """A fixed set of the relay's failures, stored compactly (11 bytes each). It supports `len` and slicing.
 
     Attributes:
         was_dead: For each failure, 1 if it was a dead letter, and 0 if it was being retried or held.
-        checksums: For each failure, the checksum of its error.
+        shown: The errors that the operator confirms, from `hash_shown`.
         last_failed_at: The time of the latest failure in the set. To continue an interrupted action, even in another
             process, pass this time to `take_snapshot`. The new snapshot then excludes later failures.
         possibly_delivered: The number of events that the broker may have received, because it did not respond to
@@ -77,17 +75,17 @@ class RelayFailureSnapshot:
     row_ids: Sequence[int] = field(repr=False)
     destination_nos: Sequence[int] = field(repr=False)
     was_dead: Sequence[int] = field(repr=False)
-    checksums: Sequence[int] = field(repr=False)
+    shown: frozenset[str] = field(repr=False)
     last_failed_at: datetime | None
     possibly_delivered: int = 0
     old_events: int = 0
 
     @classmethod
-    def of(cls, connection: Connection, rows: Iterable[FailureRow]) -> RelayFailureSnapshot:
+    def of(cls, connection: Connection, rows: Iterable[FailureRow], grouper: Grouper) -> RelayFailureSnapshot:
+        """Record the rows, and add them to `grouper`."""
         row_ids = array("q")
         destination_nos = array("h")
         was_dead = array("b")
-        checksums = array("I")
         remaining = iter(rows)
         last_failed_at = None
         possibly_delivered = 0
@@ -97,7 +95,9 @@ class RelayFailureSnapshot:
             row_ids.extend(row.id for row in page)
             destination_nos.extend(row.destination_no for row in page)
             was_dead.extend(row.state == "DEAD" for row in page)
-            checksums.extend(map(_checksum, page))
+            for row in page:
+                grouper.add(summarize(row))
+
             latest = aware(max(row.error_at for row in page))
             last_failed_at = max(latest, last_failed_at or latest)
             possibly_delivered += relay_failures.count_possibly_delivered(connection, page)
@@ -107,7 +107,7 @@ class RelayFailureSnapshot:
             row_ids=row_ids,
             destination_nos=destination_nos,
             was_dead=was_dead,
-            checksums=checksums,
+            shown=hash_shown(grouper.result()),
             last_failed_at=last_failed_at,
             possibly_delivered=possibly_delivered,
             old_events=old_events,
@@ -118,28 +118,23 @@ class RelayFailureSnapshot:
 
     def __getitem__(self, part: slice) -> RelayFailureSnapshot:
         return replace(
-            self,
-            row_ids=self.row_ids[part],
-            destination_nos=self.destination_nos[part],
-            was_dead=self.was_dead[part],
-            checksums=self.checksums[part],
+            self, row_ids=self.row_ids[part], destination_nos=self.destination_nos[part], was_dead=self.was_dead[part]
         )
 
     def apply(self, connection: Connection, action: Action, by: str, reason: str) -> Changes:
         """Change the rows that are still the same failure."""
         delivery_ids = list(zip(self.row_ids, self.destination_nos, strict=True))
-        recorded = dict(zip(delivery_ids, zip(self.was_dead, self.checksums, strict=True), strict=True))
+        was_dead = dict(zip(delivery_ids, self.was_dead, strict=True))
         rows = []
         states = {}
         for row in relay_failures.read_by_row_ids(connection, self.row_ids):
             delivery_id = (row.id, row.destination_no)
-            if delivery_id not in recorded:
+            if delivery_id not in was_dead:
                 continue
 
-            was_dead, checksum = recorded[delivery_id]
-            if _checksum(row) != checksum:
+            if not fits(summarize(row), self.shown):
                 states[delivery_id] = CHANGED
-            elif _is_same_failure(row, was_dead, self.last_failed_at):
+            elif _is_same_failure(row, was_dead[delivery_id], self.last_failed_at):
                 rows.append(row)
 
         # This comes first, because discarding a failure makes its hold due.
@@ -155,7 +150,7 @@ class RelayFailureSnapshot:
         skipped = explain_in_relay(connection, [key for key in delivery_ids if key not in changed_ids], states)
         in_flight = repair_sql.find_being_retried(connection, changed) if action == "discard" else []
         in_flight += [row for row in held_in_flight if (row.id, row.destination_no) in changed_ids]
-        return Changes(len(changed), skipped, [row.name for row in in_flight])
+        return Changes(len(changed), skipped, [row.name for row in in_flight], [row.name for row in changed])
 
     def read_first(self, connection: Connection, replayed_at: datetime) -> Unfinished | None:
         """Return the state of the first event after its replay, or None if it has succeeded."""
@@ -175,38 +170,39 @@ class ConsumerSnapshot:
     consumer: str
     event_ids: Sequence[str] = field(repr=False)
     was_dead: Sequence[int] = field(repr=False)
-    checksums: Sequence[int] = field(repr=False)
+    shown: frozenset[str] = field(repr=False)
     last_failed_at: datetime | None
     possibly_delivered: int = 0  # The inbox prevents duplicates.
     old_events: int = 0  # The records and effects of a parked event are never pruned.
 
     @classmethod
-    def of(cls, consumer: str, rows: Iterable[ConsumerFailureRow]) -> ConsumerSnapshot:
-        failures = {row.event_id: (row.state == "DEAD", _checksum(row), row.error_at) for row in rows}
+    def of(cls, consumer: str, rows: Iterable[ConsumerFailureRow], grouper: Grouper) -> ConsumerSnapshot:
+        failures = {}
+        for row in rows:
+            failures[row.event_id] = (row.state == "DEAD", row.error_at)
+            grouper.add(summarize(row))
+
         return cls(
             consumer,
             event_ids=list(failures),
-            was_dead=[int(is_dead) for is_dead, _, _ in failures.values()],
-            checksums=[checksum for _, checksum, _ in failures.values()],
-            last_failed_at=max((at for _, _, at in failures.values() if at), default=None),
+            was_dead=[int(is_dead) for is_dead, _ in failures.values()],
+            shown=hash_shown(grouper.result()),
+            last_failed_at=max((at for _, at in failures.values() if at), default=None),
         )
 
     def __len__(self) -> int:
         return len(self.event_ids)
 
     def __getitem__(self, part: slice) -> ConsumerSnapshot:
-        return replace(
-            self, event_ids=self.event_ids[part], was_dead=self.was_dead[part], checksums=self.checksums[part]
-        )
+        return replace(self, event_ids=self.event_ids[part], was_dead=self.was_dead[part])
 
     def apply(self, connection: Connection, action: Action, by: str, reason: str) -> Changes:
         """Change the events that are still the same failure, unless their handlers may be running."""
         was_dead = dict(zip(self.event_ids, self.was_dead, strict=True))
-        checksums = dict(zip(self.event_ids, self.checksums, strict=True))
         rows = consumer_failures.lock_rows(connection, self.consumer, self.event_ids)
         may_run = [row for row in rows if row.state != "DEAD"]
         claimed = operator_actions.find_claimed(connection, self.consumer, {row.key_hash for row in may_run})
-        skipped = {row.event_id: CHANGED for row in rows if _checksum(row) != checksums[row.event_id]}
+        skipped = {row.event_id: CHANGED for row in rows if not fits(summarize(row), self.shown)}
         skipped |= {row.event_id: RUNNING for row in may_run if row.key_hash in claimed}
 
         rows = [row for row in rows if row.event_id not in skipped]
@@ -223,7 +219,8 @@ class ConsumerSnapshot:
             changed = set(act([row.event_id for row in rows], "discard"))
 
         unchanged = [event_id for event_id in self.event_ids if event_id not in changed]
-        return Changes(len(changed), explain_in_consumer(connection, self.consumer, unchanged, skipped), [])
+        explained = explain_in_consumer(connection, self.consumer, unchanged, skipped)
+        return Changes(len(changed), explained, [], [event_id for event_id in self.event_ids if event_id in changed])
 
     def read_first(self, connection: Connection, replayed_at: datetime) -> Unfinished | None:
         event_id = self.event_ids[0]
@@ -248,10 +245,6 @@ class ConsumerSnapshot:
 
 
 FailureSnapshot = RelayFailureSnapshot | ConsumerSnapshot
-
-
-def _checksum(row: FailureRow | ConsumerFailureRow) -> int:
-    return zlib.crc32(row.error.encode())
 
 
 def _is_same_failure(row: FailureRow | ConsumerFailureRow, was_dead: int, last_failed_at: datetime | None) -> bool:
@@ -286,40 +279,31 @@ def take_snapshot(
             return False
         return only is None or only(failure)
 
-    return owner.transactions.read(
-        lambda connection: _read_snapshot(connection, owner, selection, is_wanted, with_held)
-    )
+    def read(connection: Connection) -> tuple[FailureSnapshot, Grouper]:
+        rows = (row for row in iter_rows(connection, owner.name, selection) if is_wanted(summarize(row)))
+        return record_rows(connection, owner.name, prepend_held(connection, rows) if with_held else rows)
+
+    return owner.transactions.read(read)
 
 
-def _read_snapshot(
-    connection: Connection, owner: Owner, selection: Selection, only: Callable[[FailureSummary], bool], with_held: bool
-) -> tuple[FailureSnapshot, Grouper]:
+def record_rows(connection: Connection, consumer: str | None, rows: Iterable[Any]) -> tuple[FailureSnapshot, Grouper]:
+    """Return a snapshot of these rows of a consumer or of the relay, and their groups."""
     grouper = Grouper()
-
-    def accept(row: FailureRow | ConsumerFailureRow) -> bool:
-        failure = from_outbox_row(row) if isinstance(row, FailureRow) else from_parked_row(row)
-        if not only(failure):
-            return False
-
-        grouper.add(failure)
-        return True
-
-    if isinstance(owner, RelayOwner):
-        rows = relay_failures.iter_failed_rows(connection, selection)
-        if with_held:
-            rows = _prepend_held(rows, partial(relay_failures.read_held_behind, connection))
-        return RelayFailureSnapshot.of(connection, filter(accept, rows)), grouper
-
-    parked_rows = consumer_failures.iter_failed_rows(connection, owner.name, selection)
-    if with_held:
-        parked_rows = _prepend_held(parked_rows, partial(consumer_failures.read_held_behind, connection))
-    return ConsumerSnapshot.of(owner.name, filter(accept, parked_rows)), grouper
+    if consumer is None:
+        return RelayFailureSnapshot.of(connection, rows, grouper), grouper
+    return ConsumerSnapshot.of(consumer, rows, grouper), grouper
 
 
-def _prepend_held(rows: Iterable[Row], read_held: Callable[[Row], list[Row]]) -> Iterator[Row]:
+def prepend_held(connection: Connection, rows: Iterable[Any]) -> Iterator[Any]:
+    """Yield the events that are held behind these failures, and then the failures."""
     failures = list(rows)
-    held = [row for failure in failures for row in read_held(failure)]
-    return iter(dict.fromkeys(held + failures))  # Several failures can have the same key.
+    seen = set[object]()  # Several failures can have the same key.
+    for failure in failures:
+        queries = relay_failures if isinstance(failure, FailureRow) else consumer_failures
+        held = [row for row in queries.read_held_behind(connection, failure) if row not in seen]
+        seen.update(held)
+        yield from held
+    yield from failures
 
 
 def apply(

@@ -190,8 +190,8 @@ class DeadLetters:
         """
         _check_dead_letter(letter)
         with self._open_failures(None) as failures:
-            consumers = [owner for owner in failures.consumers if owner.name == letter.consumer]
-            (details,) = Failures(consumers if letter.consumer else failures.relays).get(letter.event_id)
+            owners = [owner for owner in failures.owners if owner.name == letter.consumer]
+            (details,) = Failures(owners).get(letter.event_id)
         return _to_details(details, letter.destination_no)
 
     def replay(

@@ -16,7 +16,7 @@ RUNNING: Final = "RUNNING"
 """The state of a retry that a consumer's process has claimed."""
 
 CHANGED: Final = "CHANGED"
-"""The state of an event that has failed with another error since the preview."""
+"""The state of an event that has failed again, with an error that does not fit the preview."""
 
 _GONE: Final = "GONE"
 _DESCRIPTIONS: Final = {
@@ -51,11 +51,13 @@ class Changes(NamedTuple):
     Attributes:
         changed: The number of changed events.
         in_flight: The IDs of the discarded events that a relay may be publishing, so the broker can still receive them.
+        event_ids: The IDs of the changed failures.
     """
 
     changed: int
     skipped: Sequence[Skipped] = ()
     in_flight: Sequence[str] = ()
+    event_ids: Sequence[str] = ()
 
 
 def explain_in_relay(

@@ -11,7 +11,7 @@ from pillarbox.db.connections.credentials import Database
 from pillarbox.db.inspection import is_inbox_only
 from pillarbox.errors import FailureNotFoundError
 from pillarbox.ops.repair.dead_letters import DeadLetters
-from pillarbox.ops.sql.failures import ConsumerOwner, Failures, RelayOwner
+from pillarbox.ops.sql.failures import Failures, Owner
 from pillarbox.ops.sql.inbox import list_consumers
 from pillarbox.support.config import Config
 from pillarbox.support.config.models import DEFAULT_OUTBOX
@@ -57,15 +57,15 @@ def open_failures(databases: FailureDatabases, consumer: str | None = None) -> I
         consumers = []
         for inbox in inboxes:
             names = inbox.read(partial(list_consumers, optional=True)) or ()
-            consumers += [ConsumerOwner(inbox, name) for name in names]
+            consumers += [Owner(inbox, name) for name in names]
 
         if consumer is None:
-            relays = [] if main.read(is_inbox_only) else [RelayOwner(main)]
+            relays = [] if main.read(is_inbox_only) else [Owner(main)]
             yield Failures([*relays, *consumers])
         elif selected := [owner for owner in consumers if owner.name == consumer]:
             yield Failures(selected)
         else:
-            known = ", ".join(owner.name for owner in consumers) or "none"
+            known = ", ".join(map(str, consumers)) or "none"
             raise FailureNotFoundError(
                 f"The database has no consumer {consumer!r}. Its consumers are: {known}.",
                 fix="Check the name. If the consumer has its own database, use that one (in a command: --inbox URL).",

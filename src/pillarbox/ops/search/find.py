@@ -210,14 +210,14 @@ def find_everywhere(
     _check_storable(criteria)
 
     matches = []
-    if before is None:
-        for consumer in failures.consumers:
+    for consumer in failures.owners:
+        if consumer.name and before is None:
             search = partial(search_consumers, criteria=criteria, limit=limit, consumer=consumer.name)
             matches.append(consumer.transactions.read(search))
     failed = tuple(failure for match in matches for failure in match.failures)
 
     result = SearchResult()
-    for relay in failures.relays:
+    for relay in [owner for owner in failures.owners if owner.name is None]:
         try:
             result = find(relay.transactions, criteria, limit=limit, before=before, timeout=timeout)
         except InvalidEventIdError:

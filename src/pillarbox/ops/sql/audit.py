@@ -36,6 +36,7 @@ _SAME_ACTION_WINDOW: Final = timedelta(minutes=1)
 
 _HASH_LENGTH: Final = 32  # The hash is part of a stored ID, so this must never change.
 _MAX_DETAIL_LENGTH: Final = 500
+_MAX_SUBJECT_LENGTH: Final = 255
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,11 +98,12 @@ def start_action(transactions: Transactions, action: OpenAuditEntry) -> bool:
     return stored is not None and stored.request_id == request_id
 
 
-def finish_action(connection: Connection, action_id: str, count: int, outcome: str, detail: str) -> None:
+def finish_action(connection: Connection, action_id: str, count: int, outcome: str, detail: str, subject: str) -> None:
     table = choose_table(connection)
     statement = update(table).where(table.c.action_id == action_id)
     stored_detail = sanitize_text(detail[:_MAX_DETAIL_LENGTH])
-    connection.execute(statement.values(affected=count, outcome=outcome, detail=stored_detail))
+    subject = sanitize_text(subject)[:_MAX_SUBJECT_LENGTH]
+    connection.execute(statement.values(affected=count, outcome=outcome, detail=stored_detail, subject=subject))
 
 
 def get_entry(connection: Connection, action_id: str) -> AuditEntry | None:
@@ -126,8 +128,11 @@ def read_inbox_entries(connection: Connection) -> list[AuditEntry]:
     if not has_table(connection, inbox_audit.name):
         return []
 
-    rows = connection.execute(_select_newest(inbox_audit))
-    entries = [replace(_to_entry(row), detail=row.verdict or row.detail or "") for row in rows]
+    entries = []
+    for row in connection.execute(_select_newest(inbox_audit)):
+        verdict = "corrected" if row.previous_state == "done" else row.verdict
+        entries.append(replace(_to_entry(row), detail=verdict or row.detail or ""))
+
     return [*entries, *_summarize_repairs(connection, inbox_repair, *inbox_repair.c["consumer", "event_id"])]
 
 

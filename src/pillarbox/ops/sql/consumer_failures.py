@@ -247,11 +247,16 @@ def lock_rows(connection: Connection, consumer: str, event_ids: Sequence[str]) -
 # Holds
 
 
-def find_holds(connection: Connection, consumer: str, limit: int, offset: int = 0) -> tuple[list[int], int]:
-    """Return a page of hashes in the order of `holds.read_holds`, and the number of all holds."""
+def find_holds(
+    connection: Connection, consumer: str, limit: int, offset: int = 0, key: str | None = None
+) -> tuple[list[int], int]:
+    """Return a page of hashes in the order of `holds.read_holds`, and the number of all holds, or of those of a key."""
     # A dead letter without a key also has a row in `pillarbox_inbox_hold`, but nothing can wait behind it.
     can_block = or_(_hold.due_at.is_not(None), _hold.key_hash < UNORDERED)
-    conditions = HOLD_CONSUMER.in_([consumer]), can_block
+    conditions = [HOLD_CONSUMER.in_([consumer]), can_block]
+    if key is not None:
+        has_key = _parked.consumer == consumer, _parked.message_key == json.dumps(key)
+        conditions.append(_hold.key_hash.in_(select(_parked.key_hash).where(*has_key)))
 
     # Looking for a second event in each hold would read three pages for each, and a join could be planned that way.
     rows = union_all(

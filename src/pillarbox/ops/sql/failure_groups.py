@@ -1,19 +1,18 @@
 """List, search and group the failures of the relay, or of one consumer.
 
-A failure is a dead letter, or an event that waits for a retry. A function for a consumer needs a connection to the
-database of its inbox. A function for the relay reads the outbox, where an event can have one failure for each
-destination.
+A failure is a dead letter, or an event that waits for a retry. A `consumer` needs a connection to the database of its
+inbox. None stands for the relay and its outbox, where an event can have one failure for each destination.
 
-No number separates groups: nothing in an error's text tells a status code from an ID, and a wrong guess hides a code or
-splits one cause. A group instead counts the words that its events share, which needs memory for each distinct word.
+No number separates groups: nothing in an error's text tells a status code from an ID. A group instead counts the values
+in each place of its text. An action later changes only the failures that still fit those places.
 """
 
 from __future__ import annotations
 
 import hashlib
 import re
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from itertools import islice
@@ -37,14 +36,18 @@ from pillarbox.events.message import Message
 from pillarbox.ops.sql import consumer_failures
 from pillarbox.ops.sql.consumer_failures import ConsumerFailureRow, ParkedMessage
 from pillarbox.support.text.commands import quote_arguments
-from pillarbox.support.text.error_kinds import error_kind, error_words
+from pillarbox.support.text.error_kinds import PLACE, error_kind, split_error
 
 Selection = FailureFilter | Sequence[str]
 """A filter, or event IDs."""
 
 EXAMPLES_PER_GROUP: Final = 20
 
-_TEXTS_PER_GROUP: Final = 5
+MAX_VALUES: Final = 20
+"""A place with more values than this is shown as varying, without its values."""
+
+_GENERATED_ID: Final = re.compile(r"[^\W_]{7}|[\w-]{16}")  # Longer than a code such as 503, 42P01 or ORA-00060.
+_TIME: Final = re.compile(r"\d:\d\d\b")
 _MAX_GROUPS: Final = 1_000
 
 
@@ -84,29 +87,32 @@ class FailureDetails(NamedTuple):
     traceback: str = ""
 
 
-def read_relay_page(
-    connection: Connection, criteria: Selection, limit: int, offset: int = 0
+def iter_rows(
+    connection: Connection, consumer: str | None, selection: Selection, *, include_deleted: bool = False
+) -> Iterator[Any]:
+    """Yield the selected failures, oldest first. Those of the relay are `FailureRow`s."""
+    if consumer is None:
+        return iter_failed_rows(connection, selection, include_deleted=include_deleted)
+    return consumer_failures.iter_failed_rows(connection, consumer, selection)
+
+
+def read_page(
+    connection: Connection, consumer: str | None, criteria: Selection, limit: int, offset: int = 0
 ) -> tuple[list[FailureSummary], int]:
     """Skip up to `offset` failures. Return the next `limit` failures, and the number that was skipped."""
-    rows = iter_failed_rows(connection, criteria, include_deleted=True)
+    rows = iter_rows(connection, consumer, criteria, include_deleted=True)
     skipped = sum(1 for _ in islice(rows, offset))
-    return _add_relay_holds(connection, list(islice(rows, limit))), skipped
-
-
-def read_consumer_page(
-    connection: Connection, consumer: str, criteria: Selection, limit: int, offset: int = 0
-) -> tuple[list[FailureSummary], int]:
-    """Like `read_relay_page`, for a consumer."""
-    parked_rows = consumer_failures.iter_failed_rows(connection, consumer, criteria)
-    skipped = sum(1 for _ in islice(parked_rows, offset))
-    return _add_consumer_holds(connection, consumer, list(islice(parked_rows, limit))), skipped
+    page = list(islice(rows, limit))
+    if consumer is None:
+        return _add_relay_holds(connection, page), skipped
+    return _add_consumer_holds(connection, consumer, page), skipped
 
 
 def _add_relay_holds(connection: Connection, rows: Sequence[FailureRow]) -> list[FailureSummary]:
     failures = []
     for row, held in zip(rows, count_held(connection, rows), strict=True):
         due_at = aware(row.due_at) if row.due_at else None
-        failures.append(from_outbox_row(row)._replace(due_at=due_at, held=held))
+        failures.append(summarize(row)._replace(due_at=due_at, held=held))
     return failures
 
 
@@ -118,7 +124,7 @@ def _add_consumer_holds(
 
     failures = []
     for row in rows:
-        failure = from_parked_row(row)
+        failure = summarize(row)
         hold = by_head.get(failure.event_id)
         if hold:
             failure = failure._replace(due_at=hold.due_at, held=hold.waiting)
@@ -141,7 +147,7 @@ def search_consumers(
         return ConsumerMatches([])
 
     rows = consumer_failures.search(connection, criteria, limit + 1, consumer)
-    return ConsumerMatches(list(map(from_parked_row, rows[:limit])), complete=len(rows) <= limit)
+    return ConsumerMatches(list(map(summarize, rows[:limit])), complete=len(rows) <= limit)
 
 
 def read_relay_details(connection: Connection, event_id: str) -> FailureDetails | None:
@@ -181,35 +187,23 @@ def read_consumer_details(connection: Connection, consumer: str, event_id: str) 
     )
 
 
-def from_outbox_row(row: FailureRow) -> FailureSummary:
+def summarize(row: FailureRow | ConsumerFailureRow) -> FailureSummary:
+    if isinstance(row, FailureRow):
+        event_id, destination, destination_no, consumer = row.name, row.destination.name, row.destination_no, None
+    else:
+        event_id, destination, destination_no, consumer = row.event_id, row.source, 0, row.consumer
+
     return FailureSummary(
-        event_id=row.name,
+        event_id=event_id,
         event_type=row.event_type or "",
-        destination=row.destination.name,
-        destination_no=row.destination_no,
+        destination=destination,
+        destination_no=destination_no,
         attempts=row.attempts,
         error=row.error,
-        error_at=aware(row.error_at),
+        error_at=row.error_at and aware(row.error_at),
         replays=row.replays,
         state=row.state,
-        consumer=None,
-        cause=row.cause,
-        key=row.key,
-    )
-
-
-def from_parked_row(row: ConsumerFailureRow) -> FailureSummary:
-    return FailureSummary(
-        event_id=row.event_id,
-        event_type=row.event_type or "",
-        destination=row.source,
-        destination_no=0,
-        attempts=row.attempts,
-        error=row.error,
-        error_at=row.error_at,
-        replays=row.replays,
-        state=row.state,
-        consumer=row.consumer,
+        consumer=consumer,
         cause=row.cause,
         key=row.key,
     )
@@ -235,6 +229,20 @@ def to_message(event: Any) -> Message:
 # Grouping by error
 
 
+class Place(NamedTuple):
+    """A place in the text of a group's errors.
+
+    Attributes:
+        number: Its position among the values of `split_error`, from 1.
+        values: Each value with its number of failures, most frequent first. Empty if there are too many.
+        varies: True if any other value fits too.
+    """
+
+    number: int
+    values: dict[str, int]
+    varies: bool
+
+
 @dataclass(slots=True)
 class FailureGroup:
     """One owner's failures with the same type and destination, whose errors have the same `error_kind`.
@@ -245,10 +253,8 @@ class FailureGroup:
         event_id: The event ID of the first failure.
         reason_id: See `reason_id`.
         dead: The number of dead letters among the `count` failures.
-        words: The words that several errors share, most frequent first, each with its number of failures. A word
-            without a digit is listed only if some errors lack it.
-        texts: The first five different texts of the error, and each text that is the first to lack a word of all
-            earlier ones. Each has its number of failures. They reveal a code that occurs only once.
+        pattern: The text of all errors, with `{1}`, `{2}` and so on in the places where they differ.
+        places: The places in which the errors differ, or in which a retry can have another value.
         examples: The first failures.
     """
 
@@ -261,14 +267,9 @@ class FailureGroup:
     last_at: datetime
     count: int = 0
     dead: int = 0
-    words: dict[str, int] = field(default_factory=dict)
-    texts: dict[str, int] = field(default_factory=dict)
+    pattern: str = ""
+    places: list[Place] = field(default_factory=list)
     examples: list[FailureSummary] = field(default_factory=list)
-
-    @property
-    def with_other_texts(self) -> int:
-        """The number of failures whose error is not in `texts`."""
-        return self.count - sum(self.texts.values())
 
 
 @dataclass(frozen=True, slots=True)
@@ -290,7 +291,11 @@ class FailureGroups:
 
 def reason_id(error: str) -> str:
     """Return a short hash that is the same for errors of the same `error_kind`."""
-    return hashlib.sha256(error_kind(error).encode()).hexdigest()[:16]
+    return _digest(error_kind(error))
+
+
+def _digest(*parts: object) -> str:
+    return hashlib.sha256(ascii(parts).encode()).hexdigest()[:16]
 
 
 class Grouper:
@@ -305,8 +310,7 @@ class Grouper:
         self.complete = True
         self.held = Counter[tuple[str | None, str, str]]()
         self._groups: dict[object, FailureGroup] = {}
-        self._word_counts = defaultdict[object, Counter[str]](Counter)
-        self._common_words: dict[object, set[str]] = {}
+        self._values: dict[object, list[Counter[str]]] = {}
 
     def add(self, failure: FailureSummary) -> None:
         if failure.state == "HELD":
@@ -315,7 +319,8 @@ class Grouper:
 
         at = failure.error_at
         assert at is not None  # Only a held event has no time.
-        key = (failure.consumer, failure.event_type or None, failure.destination, reason_id(failure.error))
+        kind, values = split_error(failure.error)
+        key = (failure.consumer, failure.event_type or None, failure.destination, _digest(kind))
 
         group = self._groups.get(key)
         if group is None:
@@ -324,6 +329,7 @@ class Grouper:
                 return
             group = FailureGroup(*key, error=failure.error, event_id=failure.event_id, last_at=at)
             self._groups[key] = group
+            self._values[key] = [Counter() for _ in values]
 
         group.count += 1
         if failure.state == "DEAD":
@@ -332,49 +338,68 @@ class Grouper:
         if len(group.examples) < EXAMPLES_PER_GROUP:
             group.examples.append(failure)
 
-        words = error_words(failure.error)
-        common = self._common_words.get(key, words)
-        if failure.error in group.texts or len(group.texts) < _TEXTS_PER_GROUP or not common <= words:
-            group.texts[failure.error] = group.texts.get(failure.error, 0) + 1
-        self._common_words[key] = common & words
-        self._word_counts[key].update(words)
+        for counts, value in zip(self._values[key], values, strict=True):
+            if len(counts) <= MAX_VALUES:
+                counts[value] += 1
 
     def result(self) -> FailureGroups:
         for key, group in self._groups.items():
-            shared = sorted((-count, word) for word, count in self._word_counts[key].items() if count > 1)
-            group.words = {word: -count for count, word in shared if -count < group.count or re.search(r"\d", word)}
+            _describe_places(group, self._values[key])
 
         return FailureGroups(tuple(sorted(self._groups.values(), key=lambda group: -group.count)), self.complete)
 
 
-def group_relay_failures(connection: Connection, criteria: FailureFilter, *, limit: int) -> FailureGroups:
+def _describe_places(group: FailureGroup, values: Sequence[Counter[str]]) -> None:
+    group.pattern, *texts = error_kind(group.error).split(PLACE)
+    group.places = []
+    for number, (counts, text) in enumerate(zip(values, texts, strict=True), 1):
+        if len(counts) > MAX_VALUES:
+            group.places.append(Place(number, {}, varies=True))
+        else:
+            # A few events cannot prove that a request ID or a time changes with each retry, so its form must decide.
+            has_own_ids = len(counts) == group.count and all(map(_GENERATED_ID.search, counts))
+            varies = group.dead < group.count and (has_own_ids or all(map(_TIME.search, counts)))
+            if varies or len(counts) > 1:
+                group.places.append(Place(number, dict(counts.most_common()), varies))
+
+        shown = f"{{{number}}}" if len(counts) > 1 else next(iter(counts))
+        group.pattern += shown + text
+
+
+def hash_shown(groups: FailureGroups) -> frozenset[str]:
+    """Return what `fits` needs to know about these groups. It has only hashes, because a form's user can read it."""
+    shown = set()
+    for group in groups.reasons:
+        kind, values = split_error(group.error)
+        key = (group.event_type or "", group.destination, kind)
+        shown.add(_digest(key))
+        shown.update(_digest(key, number, value) for number, value in enumerate(values, 1))
+        for place in group.places:
+            shown.update(_digest(key, place.number, value) for value in ([None] if place.varies else place.values))
+
+    return frozenset(shown)
+
+
+def fits(failure: FailureSummary, shown: Collection[str]) -> bool:
+    """Return True if the groups of `hash_shown` describe this failure. A held event has no error, and always fits."""
+    kind, values = split_error(failure.error)
+    key = (failure.event_type, failure.destination, kind)
+    has_shown_values = all(
+        _digest(key, number, value) in shown or _digest(key, number, None) in shown
+        for number, value in enumerate(values, 1)
+    )
+    return failure.state == "HELD" or (_digest(key) in shown and has_shown_values)
+
+
+def group_failures(
+    connection: Connection, consumer: str | None, criteria: FailureFilter, *, limit: int
+) -> FailureGroups:
     """Group the oldest `limit` dead letters and the oldest `limit` retries by error."""
-
-    def iter_failures(in_state: FailureFilter) -> Iterable[FailureSummary]:
-        return map(from_outbox_row, iter_failed_rows(connection, in_state, include_deleted=True))
-
-    return _group_by_reason(iter_failures, criteria, limit)
-
-
-def group_consumer_failures(
-    connection: Connection, consumer: str, criteria: FailureFilter, *, limit: int
-) -> FailureGroups:
-    """Like `group_relay_failures`, for a consumer."""
-
-    def iter_failures(in_state: FailureFilter) -> Iterable[FailureSummary]:
-        return map(from_parked_row, consumer_failures.iter_failed_rows(connection, consumer, in_state))
-
-    return _group_by_reason(iter_failures, criteria, limit)
-
-
-def _group_by_reason(
-    iter_failures: Callable[[FailureFilter], Iterable[FailureSummary]], criteria: FailureFilter, limit: int
-) -> FailureGroups:
     grouper = Grouper(_MAX_GROUPS)
     for state in criteria.states:
-        failures = iter_failures(replace(criteria, state=state))
-        for count, failure in enumerate(failures, 1):
-            grouper.add(failure)
+        rows = iter_rows(connection, consumer, replace(criteria, state=state), include_deleted=True)
+        for count, row in enumerate(rows, 1):
+            grouper.add(summarize(row))
             if count == limit:
                 grouper.complete = False
                 break

@@ -18,51 +18,29 @@ from pillarbox.ops.sql.failure_groups import FailureDetails, FailureGroups, Fail
 
 
 @dataclass(frozen=True, slots=True)
-class RelayOwner:
-    """The relay as an owner of failures. `transactions` leads to the outbox."""
+class Owner:
+    """The consumer `name` with its inbox, or without a name, the relay with its outbox."""
 
     transactions: Transactions
+    name: str | None = None
 
     def __str__(self) -> str:
-        return "the relay"
+        return self.name or "the relay"
 
     def read_page(self, criteria: Selection, limit: int, offset: int) -> tuple[list[FailureSummary], int]:
-        read = partial(failure_groups.read_relay_page, criteria=criteria, limit=limit, offset=offset)
+        read = partial(failure_groups.read_page, consumer=self.name, criteria=criteria, limit=limit, offset=offset)
         return self.transactions.read(read)
 
     def group(self, criteria: FailureFilter, limit: int) -> FailureGroups:
-        return self.transactions.read(partial(failure_groups.group_relay_failures, criteria=criteria, limit=limit))
-
-    def read_details(self, event_id: str) -> FailureDetails | None:
-        return self.transactions.read(partial(failure_groups.read_relay_details, event_id=event_id))
-
-
-@dataclass(frozen=True, slots=True)
-class ConsumerOwner:
-    """A consumer as an owner of failures. `transactions` leads to its inbox."""
-
-    transactions: Transactions
-    name: str
-
-    def __str__(self) -> str:
-        return self.name
-
-    def read_page(self, criteria: Selection, limit: int, offset: int) -> tuple[list[FailureSummary], int]:
-        read = partial(
-            failure_groups.read_consumer_page, consumer=self.name, criteria=criteria, limit=limit, offset=offset
-        )
-        return self.transactions.read(read)
-
-    def group(self, criteria: FailureFilter, limit: int) -> FailureGroups:
-        read = partial(failure_groups.group_consumer_failures, consumer=self.name, criteria=criteria, limit=limit)
+        read = partial(failure_groups.group_failures, consumer=self.name, criteria=criteria, limit=limit)
         return self.transactions.read(read)
 
     def read_details(self, event_id: str) -> FailureDetails | None:
+        if self.name is None:
+            return self.transactions.read(partial(failure_groups.read_relay_details, event_id=event_id))
+
         read = partial(failure_groups.read_consumer_details, consumer=self.name, event_id=event_id)
         return self.transactions.read(read)
-
-
-Owner = RelayOwner | ConsumerOwner
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,14 +48,6 @@ class Failures:
     """The failures of these owners. `ops.repair.wiring.open_failures` finds the owners."""
 
     owners: Sequence[Owner]
-
-    @property
-    def relays(self) -> list[RelayOwner]:
-        return [owner for owner in self.owners if isinstance(owner, RelayOwner)]
-
-    @property
-    def consumers(self) -> list[ConsumerOwner]:
-        return [owner for owner in self.owners if isinstance(owner, ConsumerOwner)]
 
     def read_page(self, criteria: Selection, limit: int, offset: int = 0) -> list[FailureSummary]:
         """Return failures by owner. Each owner's dead letters come before its retries, and both are oldest first."""

@@ -95,6 +95,10 @@ def format_consumer_options(consumer: str, inbox: str | None) -> str:
     """Return the options that select a consumer in a command. `inbox` is the masked URL of its own database, if any."""
     options = ["--consumer", consumer]
     if inbox is not None:
-        url = "URL" if MASK in inbox else inbox
-        options += ["--inbox", url]
+        options += ["--inbox", hide_if_masked(inbox)]
     return shell_quote(*options)
+
+
+def hide_if_masked(url: str) -> str:
+    """Return a URL for a suggested command, or a placeholder if it would not work because its password is masked."""
+    return "URL" if MASK in url else url

@@ -20,7 +20,7 @@ from pillarbox import ForeignMessage, ParsedMessage, Received
 from pillarbox.core.relay.sql.repair.failures import FailureFilter
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.repair.actions import replay_first, take_snapshot
-from pillarbox.ops.sql.failures import ConsumerOwner
+from pillarbox.ops.sql.failures import Owner
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing, write_effect
 from services import connect, maven
 from services.access import bootstrap_of
@@ -209,7 +209,7 @@ def test_a_canary_is_followed_to_the_id_that_the_parser_finds(harness: ConsumerH
     send_alarms(broker, harness.source, [5])
     consume(harness, consumer := harness.recording_consumer(), 1)
     consumer.message_parser(lambda _: ParsedMessage(id=5, type=TYPE, payload={"wrong": True}))
-    snapshot, _ = take_snapshot(ConsumerOwner(Transactions(harness.database), consumer.name), FailureFilter())
+    snapshot, _ = take_snapshot(Owner(Transactions(harness.database), consumer.name), FailureFilter())
     with consumer.start():
         _, canary = replay_first(Transactions(harness.database), snapshot, WAIT, by="ann", reason="")
     assert canary is not None

@@ -23,6 +23,7 @@ from tests.support.cli.processes import Cli
 from tests.support.cli.shop import Shop, parked_event
 from tests.support.ops.chromium import DESKTOP, PHONE, ZOOMED, chromium, find_violations, wait_until_loaded
 from tests.support.ops.dashboard import HOSTILE, SCREENS, SECRET, DashboardHarness, login
+from tests.support.ops.failing_shop import FailingShop
 from tests.support.outbox.state_query import DELIVERIES
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -363,3 +364,61 @@ def resolve_incident(page: Any, deployment: Deployment, cause: str) -> None:
         follow(page, "replay")
         while page.locator("[name=reason]").count():
             assert "Replayed" in submit(page)
+
+
+@pytest.mark.parametrize("language", ["en", "zh"])
+def test_repairs_are_finished_in_the_browser(
+    dashboard: DashboardHarness, new_page: Callable[..., Any], language: str, postgres_url: str
+) -> None:
+    page = new_page(locale=language)
+    shop = FailingShop(dashboard, postgres_url)
+    application = dashboard.application(inboxes=[shop.inbox.database])
+
+    def open_form(screen: str, *links: str) -> str:
+        page.goto(f"http://127.0.0.1:{listener.getsockname()[1]}/ops/outbox/{screen}")
+        for link in links:
+            page.click(f"main a[href*='{link}'] >> nth=0")
+            page.wait_for_url(f"**/*{link.removeprefix('./')}*")
+        assert page.get_attribute("html", "lang").startswith(language)
+        assert find_violations(page) == []
+        if folder := os.environ.get("PILLARBOX_TEST_SCREENSHOTS"):
+            page.screenshot(path=Path(folder, f"repair-{next(numbers)}-{language}.png"), full_page=True)
+        return page.inner_text("main")
+
+    def send(**fields: str) -> None:
+        for name, value in {"reason": "checked", **fields}.items():
+            page.fill(f"[name={name}]", value)
+        page.click("form[method=post] button >> nth=0")
+        page.wait_for_url(re.compile("done="))
+
+    numbers = iter(range(100))
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        running(application, listener),
+        shop.consumer.start(60),
+    ):
+        shop.fail()
+        assert "订单{1}返回{2}" in open_form("failures")
+        page.click("main a[href^='./discard'][href*='word=410']")
+        assert "订单{1}返回410" in page.inner_text("form[method=post]")
+        send(number="25")
+
+        assert "31" in open_form("waiting?key=42", "./discard", "held=1")
+        send(number="31")
+
+        open_form("consumers", "./resolve")
+        page.check("[value=done]")
+        assert page.eval_on_selector("[name=answer]", "field => field.validity.valueMissing")
+        send(answer="null")
+        open_form("waiting?key=payment", "./replay")
+        send()
+        assert "null" in open_form("waiting?key=payment", "./replay", "./resolve")
+        send(answer='{"id": "ch_7"}')
+        open_form("waiting?key=payment", "./replay")
+        send()
+
+        shop.is_repaired = True
+        assert "订单410返回503" in open_form("failures", "./replay")
+        send()
+        shop.assert_repaired()
+        open_form("log")

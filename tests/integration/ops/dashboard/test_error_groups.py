@@ -66,7 +66,7 @@ def test_the_command_shows_each_shared_code_and_discards_only_the_chosen_one(
     listed = inline.run("failures", "list", "--group-by", "reason", env=env).out
     preview = inline.run("failures", "discard", "--all", "--dry-run", "--reason", "test", env=env).out
     for shown in (listed, preview):
-        assert "410 in 10, 503 in 6" in " ".join(shown.split())
+        assert "returned a {1} for order {2} {1} is 410 in 10, 503 in 6 {2} is" in " ".join(shown.split())
 
     inline.run("failures", "discard", "--word", "410", "--yes", "--reason", "test", env=env)
     assert list_statuses(dashboard) == ["503"] * 6
@@ -112,18 +112,50 @@ def test_a_form_for_several_groups_shows_each_error_with_its_count(dashboard: Da
     form.assert_text(f"7 events order.created {UNAVAILABLE}", f"1 event order.created {GONE}")
 
 
-def test_a_group_shows_its_different_texts_unless_they_are_hidden(dashboard: DashboardHarness, inline: Inline) -> None:
-    park(dashboard, *(f"ValueError: bank {number}" for number in range(7) for _ in range(2)))  # Any five are shown.
-    others = "and 4 more with other numbers, IDs or SQL parameters"
+def test_a_group_shows_its_values_unless_they_are_hidden(dashboard: DashboardHarness) -> None:
+    park(dashboard, *(f"ValueError: bank {9070 + number}" for number in range(7) for _ in range(2)))
 
     page = dashboard.open("failures").assert_text("1 reason")
     for shown in (page, page.click("Discard…")):
-        shown.assert_text("2 × ValueError: bank", others)  # noqa: RUF001
-    assert "bank" not in dashboard.open("failures", payloads="nobody").click("Discard…").text
-    assert "bank" not in dashboard.open("failures", payloads="nobody").text
+        shown.assert_text("ValueError: bank {1}", *(f"{9070 + number} in 2 events" for number in range(7)))
 
-    preview = inline.run("failures", "discard", "--all", "--dry-run", "--reason", "test", env=dashboard.shop.env)
-    assert len(re.findall(r"2 x ValueError: bank \d", preview.out)) == 5
+    hidden = dashboard.open("failures", payloads="nobody")
+    for shown in (hidden, hidden.click("Discard…")):
+        assert not re.search(r"bank|907\d in", shown.text)
+
+
+def test_an_order_whose_number_equals_the_selected_code_is_left_out_or_shown(
+    dashboard: DashboardHarness, inline: Inline
+) -> None:
+    park(dashboard, *(f"RuntimeError: 订单{n}返回410" for n in range(30)), "RuntimeError: 订单410返回503")
+
+    command = ("failures", "discard", "--word", "410", "--reason", "test")
+    dry_run = inline.run(*command, "--dry-run", env=dashboard.shop.env).out
+    prompt = inline.run(*command, env=dashboard.shop.env).err
+    expected = "订单{1}返回{2} {1} varies: too many values to list {2} is 410 in 30, 503 in 1"
+    for shown in (dry_run, prompt):
+        assert expected in " ".join(shown.split())
+
+    page = dashboard.open("failures").assert_text("订单{1}返回{2}", "410 in 30 events", "503 in 1 event")
+    page.click("discard these…").assert_text("Discard 30 events", "订单{1}返回410").send(number="30")
+    assert dashboard.shop.rows("SELECT error FROM pillarbox_inbox_parked") == [("RuntimeError: 订单410返回503",)]
+
+
+@pytest.mark.parametrize("table", ["pillarbox_inbox_parked", "pillarbox_parked"])
+def test_a_retry_with_a_new_request_id_is_discarded(dashboard: DashboardHarness, table: str) -> None:
+    shop = dashboard.shop
+    if table == "pillarbox_parked":
+        dashboard.add("a")
+        shop.dead_letter_all("timeout of request 81726354")
+        shop.execute("UPDATE pillarbox_parked SET state = 'RETRY'")
+    else:
+        shop.park(parked_event("a", "a", "timeout of request 81726354", delay=600))
+
+    form = dashboard.open("failures").click("Discard…").assert_text("81726354 can change with a retry")
+    shop.execute(f"UPDATE {table} SET error = 'timeout of request 19283746'")
+
+    form.send(number="1").assert_text("Discarded 1 event")
+    assert shop.rows(f"SELECT error FROM {table} WHERE state = 'RETRY'") == []
 
 
 def test_the_command_shows_every_error_however_many_there_are(dashboard: DashboardHarness, inline: Inline) -> None:

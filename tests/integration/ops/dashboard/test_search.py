@@ -28,10 +28,11 @@ def test_what_a_page_shows_finds_the_event(dashboard: DashboardHarness) -> None:
     page.go(f"events?q={short_id}").assert_text("Replay…")
 
 
-def test_a_start_after_the_end_is_an_error(dashboard: DashboardHarness) -> None:
+def test_a_start_after_the_end_marks_the_field(dashboard: DashboardHarness) -> None:
     page = dashboard.open("events?since=2026-03-01T14:01&until=2026-03-01T14:00")
 
-    assert page.assert_text("The start of the period is after its end").status == 400
+    assert page.assert_text("The start of the period is after its end").status == 200
+    assert 'value="2026-03-01T14:00" aria-invalid="true"' in page.response.text
 
 
 def test_an_unfinished_search_does_not_say_that_nothing_exists(

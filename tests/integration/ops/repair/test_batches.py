@@ -14,7 +14,7 @@ from pillarbox.core.relay.sql.repair.failures import FailureFilter
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.repair.plan import make_plan
-from pillarbox.ops.sql.failures import ConsumerOwner, Failures, RelayOwner
+from pillarbox.ops.sql.failures import Failures, Owner
 from tests.support.cli.fixtures import inline as inline
 from tests.support.cli.processes import Inline
 from tests.support.outbox.sql_outbox import SqlOutbox
@@ -51,7 +51,7 @@ def test_a_consumers_dead_letters_are_replayed_in_batches(database_url: str) -> 
     engine = create_own_engine(database_url)
     inbox = Transactions(engine)
     park_in_consumer(inbox)
-    plan = make_plan(Failures([ConsumerOwner(name="stock", transactions=inbox)]), "replay", FailureFilter())
+    plan = make_plan(Failures([Owner(name="stock", transactions=inbox)]), "replay", FailureFilter())
 
     with counting_statements() as statements:
         assert plan.apply(by="ann", reason="fixed").changed == COUNT
@@ -71,7 +71,7 @@ def test_the_relays_dead_letters_are_listed_in_batches(outbox: SqlOutbox) -> Non
     relay.settle(parked=[*dead, *(park(delivery, "HELD") for delivery in deliveries[1::2])])
 
     with counting_statements() as statements:
-        page = Failures([RelayOwner(Transactions(outbox.engine))]).read_page(FailureFilter(), COUNT, 0)
+        page = Failures([Owner(Transactions(outbox.engine))]).read_page(FailureFilter(), COUNT, 0)
 
     assert [failure.held for failure in page] == [1] * COUNT
     assert len(statements) < MAX_STATEMENTS

@@ -8,7 +8,7 @@ from pillarbox import Event, Outbox
 from pillarbox.core.relay.sql.repair.failures import FailureFilter
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.repair.plan import make_plan
-from pillarbox.ops.sql.failures import Failures, RelayOwner
+from pillarbox.ops.sql.failures import Failures, Owner
 from tests.support.cli.fixtures import inline as inline
 from tests.support.cli.processes import Inline
 from tests.support.cli.shop import Shop, parked_event
@@ -78,7 +78,7 @@ def test_the_relay_discards_held_deliveries_only_for_the_failed_destination(outb
     parked = [park(head, "RETRY", delay), *(park(each, "HELD") for each in held)]
     relay.settle(parked=parked, holds=[hold_on(head, "backoff", delay)])
 
-    failures = Failures([RelayOwner(Transactions(outbox.engine))])
+    failures = Failures([Owner(Transactions(outbox.engine))])
     plan = make_plan(failures, "discard", FailureFilter(key="gone"), with_held=True)
     applied = plan.apply(by="ann", reason="the customer has left")
 

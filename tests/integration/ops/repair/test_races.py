@@ -22,7 +22,7 @@ from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.repair.actions import Action
 from pillarbox.ops.repair.outcomes import Skipped
 from pillarbox.ops.repair.plan import Plan, make_plan
-from pillarbox.ops.sql.failures import ConsumerOwner, Failures, RelayOwner
+from pillarbox.ops.sql.failures import Failures, Owner
 from services.waiting import wait_until
 from tests.support.cli.fixtures import inline as inline
 from tests.support.cli.processes import Inline
@@ -38,7 +38,7 @@ on_servers = pytest.mark.parametrize("shared_outbox", ["postgres", "mysql"], ind
 
 
 def plan_for_relay(outbox: SqlOutbox, action: Action, event_ids: list[str] | None = None) -> Plan:
-    return make_plan(Failures([RelayOwner(Transactions(outbox.engine))]), action, event_ids or FailureFilter())
+    return make_plan(Failures([Owner(Transactions(outbox.engine))]), action, event_ids or FailureFilter())
 
 
 # Handlers
@@ -95,7 +95,7 @@ def test_a_discard_names_the_events_that_a_handler_or_another_operator_has_finis
         park_in_inbox(connection, "stock", events)
 
     inbox = Transactions(engine)
-    plan = make_plan(Failures([ConsumerOwner(name="stock", transactions=inbox)]), "discard", FailureFilter())
+    plan = make_plan(Failures([Owner(name="stock", transactions=inbox)]), "discard", FailureFilter())
     inbox.write(lambda conn: operator_actions.act(conn, "stock", ["b"], "discard", operator_actions.Operator("bo", "")))
 
     def is_waiting_for_a_lock() -> bool:

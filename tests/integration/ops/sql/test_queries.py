@@ -23,7 +23,7 @@ from pillarbox.ops.search.find import find
 from pillarbox.ops.search.reconcile import Scope, reconcile
 from pillarbox.ops.search.trace import trace
 from pillarbox.ops.sql import inbox as inbox_sql
-from pillarbox.ops.sql.failures import Failures, RelayOwner
+from pillarbox.ops.sql.failures import Failures, Owner
 from pillarbox.ops.sql.systems import InboxAccess, OutboxAccess, Systems
 from tests.support.outbox.sql_outbox import SqlOutbox
 from tests.support.store.harness import event, hold_on, park
@@ -126,15 +126,15 @@ def test_held_event_shows_its_head_and_is_unblocked_when_the_head_is_requeued(
 def test_replay_ignores_events_that_failed_after_its_snapshot(outbox: SqlOutbox, transactions: Transactions) -> None:
     ids = outbox.add([event(key=str(n)) for n in range(4)])
     dead_letter_all(outbox, "timed out", "unconfirmed")
-    letters = actions.take_snapshot(RelayOwner(transactions), FailureFilter())[0]
+    letters = actions.take_snapshot(Owner(transactions), FailureFilter())[0]
     assert next(actions.apply(transactions, letters[:1], "replay", by="bert", reason="quicker")).changed == 1
     (new,) = outbox.add([event()])
     dead_letter_all(outbox)
     assert actions.replay_first(transactions, letters, 60, **AUDIT)[1].error == "permanent: no"
     assert sum(batch.changed for batch in actions.apply(transactions, letters, "replay", **AUDIT)) == 3
-    remaining = actions.take_snapshot(RelayOwner(transactions), FailureFilter())[0]
+    remaining = actions.take_snapshot(Owner(transactions), FailureFilter())[0]
     assert ([*remaining.row_ids], remaining.possibly_delivered) == ([ids[0], new], 1)
-    assert make_plan(Failures([RelayOwner(transactions)]), "replay", ["订单"]).left_out == {"订单": "no such event"}
+    assert make_plan(Failures([Owner(transactions)]), "replay", ["订单"]).left_out == {"订单": "no such event"}
 
 
 @pytest.mark.matrix("each_case_and_database")

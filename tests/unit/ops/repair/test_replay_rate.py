@@ -13,7 +13,7 @@ from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.ops.repair.actions import BATCH_SIZE, apply, take_snapshot
-from pillarbox.ops.sql.failures import RelayOwner
+from pillarbox.ops.sql.failures import Owner
 from tests.support.store.harness import ManualRelay, park
 
 
@@ -58,7 +58,7 @@ def dead_letters(tmp_path: Path) -> Iterator[DeadLetters]:
 
 
 def replay_all(transactions: Transactions, selection: FailureFilter, **options: object) -> Iterator[int]:
-    snapshot = take_snapshot(RelayOwner(transactions), selection)[0]
+    snapshot = take_snapshot(Owner(transactions), selection)[0]
     return (batch.changed for batch in apply(transactions, snapshot, "replay", by="me", reason="", **options))
 
 
@@ -89,7 +89,7 @@ def test_dead_letters_that_fail_again_during_a_replay_are_not_replayed_twice(dea
     assert moved == 250
     twice = "SELECT 1 FROM pillarbox_repair GROUP BY id HAVING COUNT(*) > 1"
     assert transactions.read(lambda c: c.execute(text(twice)).all()) == []
-    assert len(take_snapshot(RelayOwner(transactions), FailureFilter())[0]) == 500
+    assert len(take_snapshot(Owner(transactions), FailureFilter())[0]) == 500
 
 
 def test_stopping_a_replay_early_leaves_the_remaining_dead_letters(dead_letters: DeadLetters) -> None:
@@ -97,7 +97,7 @@ def test_stopping_a_replay_early_leaves_the_remaining_dead_letters(dead_letters:
     batches = replay_all(transactions, FailureFilter(), rate=0)
     assert next(batches) == BATCH_SIZE
     batches.close()
-    assert len(take_snapshot(RelayOwner(transactions), FailureFilter())[0]) == 500 - BATCH_SIZE
+    assert len(take_snapshot(Owner(transactions), FailureFilter())[0]) == 500 - BATCH_SIZE
 
 
 def test_a_rate_below_one_still_moves_one_at_a_time(dead_letters: DeadLetters) -> None:

@@ -1,5 +1,6 @@
 """Which error texts are one group of failures."""
 
+import base64
 import random
 import string
 from datetime import UTC, datetime
@@ -29,7 +30,9 @@ def group(*errors: str) -> tuple[FailureGroup, ...]:
         ("RuntimeError: failed with reference {code}-{n}", "ERR-410", "ERR-503"),
         ("RuntimeError: upstream={code},trace={hex}", "410", "503"),
         ('ApiError: {{"status":{code},"id":"{uuid}"}}', "410", "503"),
-        ('ApiError: {{"error":"{code}","id":"{hex}"}}', "card_declined", "rate_limited"),
+        ("RuntimeError: 仓库返回{code}错误。订单{n}请求{uuid}失败", "410", "503"),
+        ("RuntimeError: склад ответил {code} для заказа №{n}", "410", "503"),
+        ("RuntimeError: request {urlsafe}-{code} of {base64} failed", "410", "503"),
         ("CardError: Request req_{base62}: declined with code {code}", "5", "51"),
         ("RpcError: {{grpc_status:{code}, created_time:14:{n}:07}}", "4", "14"),
         ("SMTPDataError: (550, b'{code} <{name}@example.org> rejected')", "5.1.1", "5.7.1"),
@@ -49,20 +52,24 @@ def test_a_repeated_code_is_shown_and_no_id_splits_its_group(template: str, firs
             uuid=UUID(int=chance.getrandbits(128)),
             hex=chance.randbytes(8).hex(),
             base62="".join(chance.choices(string.ascii_letters + string.digits, k=14)),
+            urlsafe="xKf" + base64.urlsafe_b64encode(chance.randbytes(12)).decode() + "a",
+            base64=base64.b64encode(chance.randbytes(32)).decode(),
             name="".join(chance.choices(string.ascii_lowercase, k=8)),
             rows=list(range(1_000 * n, 1_001 * n)),
         )
 
     (only,) = group(*(make_error(second if 40 <= n < 43 else first, n) for n in range(12, 50)))
 
-    assert (only.words[first], only.words[second]) == (35, 3)
-    assert all(count in (35, 3, 38) for count in only.words.values())
+    assert [place.values for place in only.places if not place.varies] == [{first: 35, second: 3}]
 
 
-def test_a_code_that_occurs_once_is_among_the_texts() -> None:
+def test_a_code_that_occurs_once_is_listed() -> None:
     (only,) = group(*(f"ApiError: {503 if n == 30 else 410} for order {n}" for n in range(40)))
 
-    assert only.texts["ApiError: 503 for order 30"] == 1
+    assert (only.pattern, only.places) == (
+        "ApiError: {1} for order {2}",
+        [(1, {"410": 39, "503": 1}, False), (2, {}, True)],
+    )
 
 
 def test_the_place_where_a_long_error_was_cut_does_not_split_its_group() -> None:
@@ -75,6 +82,9 @@ def test_the_place_where_a_long_error_was_cut_does_not_split_its_group() -> None
         ("ClientError: An error occurred ({}) when calling GetObject", "NoSuchKey", "AccessDenied"),
         ("{}: order 7", "Http404", "Http410"),
         ("Http{}", 404, 410),
+        ("RuntimeError: 订单1000{}", "已取消", "支付超时"),
+        ("RuntimeError: 注文1000は{}", "キャンセルされました", "タイムアウトしました"),
+        ('ApiError: {{"error":"{}","id":"a8f3"}}', "card_declined", "rate_limited"),
         ('IntegrityError: null value in column "{}" DETAIL: Failing row contains (ann).', "city", "country"),
         ("IntegrityError: (1062, \"Duplicate entry 'ann' for key '{}'\")", "name", "email"),
     ],
@@ -89,6 +99,7 @@ def test_errors_with_different_classes_or_constraints_differ(template: str, firs
         ("NoSuchOrder: order {} was not found", 410, 7),
         ("RuntimeError: HTTP 503 from https://warehouse/orders/{}", 410, 7),
         ("KeyError: {}", 410, 7),
+        ("RuntimeError: 订单{}已取消", "\uff11\uff12", "\u0667"),
         ("ApiError: request {} failed", "req_a8Kf3", "req_Kfqmb"),
         ("ApiError: request {} failed", "xKfQmb", "QXKZPTMBWRAD"),
         ("NoSuchOrder: {}", "019b2c00-0000-7000-8000-00000000000a", "e19b2c00-0000-7000-8000-00000000000b"),

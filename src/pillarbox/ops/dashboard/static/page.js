@@ -84,6 +84,10 @@ document.addEventListener("click", ({ target }) => {
   if (target.matches("[data-copy]")) copy(target);
 });
 
+document.addEventListener("change", ({ target }) => {
+  if (target.name === "verdict") target.form.answer.required = target.value === "done";
+});
+
 document.addEventListener("submit", (event) => {
   if (event.target.ariaBusy) event.preventDefault();
   if (event.target.method === "post") event.target.ariaBusy = "true";

@@ -335,12 +335,15 @@ def _effect_steps(effect: EffectRow, resolutions: Sequence[Resolution]) -> Itera
     yield Step(effect.started_at, effect.consumer, description, effect.error or "", "bad" if effect.error else outcome)
 
     for resolution in resolutions:
-        description = gettext(
-            "effect {step}: resolved as {verdict} by {user}",
-            step=effect.step,
-            verdict=resolution.verdict,
-            user=resolution.resolved_by,
-        )
+        names = {"step": effect.step, "verdict": resolution.verdict, "user": resolution.resolved_by}
+        if resolution.resolved_at < effect.started_at:  # The next attempt has replaced this one in the effect's row.
+            description = gettext("effect {step}: the outcome of an earlier attempt was unknown", step=effect.step)
+            yield Step(resolution.resolved_at, effect.consumer, description, resolution.error or "", "bad")
+
+        if resolution.previous_state == "done":
+            description = gettext("effect {step}: result corrected by {user}", **names)
+        else:
+            description = gettext("effect {step}: resolved as {verdict} by {user}", **names)
         yield Step(resolution.resolved_at, effect.consumer, description, resolution.reason, "operator")
 
 

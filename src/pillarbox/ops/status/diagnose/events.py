@@ -9,6 +9,7 @@ from typing import Final
 from pillarbox.events.destination import is_task
 from pillarbox.ops.sql.findings import Finding
 from pillarbox.ops.sql.snapshot import LATE_SECONDS, Facts
+from pillarbox.ops.sql.systems import hide_if_masked
 from pillarbox.ops.status.causes import CAUSES
 from pillarbox.support.text.commands import quote_arguments, shell_quote
 from pillarbox.support.text.i18n import gettext, ngettext
@@ -227,13 +228,15 @@ def check_held_keys(facts: Facts) -> Iterator[Finding]:
                 destination=hold.destination,
             )
 
+        one_key = [] if hold.keys == 1 and hold.key else ["--key", "KEY"]
         yield Finding(
             cause="held-keys",
             severity="critical",
             title=title,
             advice=gettext(
                 "Fix the cause and replay the dead letter, which preserves the order."
-                " To continue without it, run `pillarbox failures discard --key KEY`."
+                " To continue without it, run `{command}`.",
+                command=f"pillarbox failures discard {selection} {shell_quote(*one_key, '--reason', 'TEXT')}",
             ),
             commands=[f"pillarbox failures list {selection}", f"pillarbox failures replay {selection} --reason TEXT"],
             evidence=[hold.reason],
@@ -305,7 +308,7 @@ def check_effects(facts: Facts) -> Iterator[Finding]:
 
         databases = {beat.database for view in facts.consumers if view.name == consumer for beat in view.heartbeats}
         is_elsewhere = databases and facts.database not in databases
-        selection = ["--database", "URL"] if is_elsewhere else []
+        selection = ["--database", hide_if_masked(facts.urls.get(min(databases), "URL"))] if is_elsewhere else []
         yield Finding(
             cause="effects-in-doubt",
             severity="warning",

@@ -2,8 +2,9 @@
 
 import re
 import sys
+from contextlib import suppress
 from unittest.mock import patch
-from urllib.parse import urljoin
+from urllib.parse import urlencode, urljoin
 
 from django.contrib import admin
 from django.contrib.auth.models import Permission, User
@@ -15,6 +16,7 @@ from django.urls import path, set_script_prefix
 from pillarbox import Event, relay_for
 from pillarbox.brokers.publishing import Rejected
 from pillarbox.db.schema import outbox_metadata
+from pillarbox.effects import Effects
 from pillarbox.frameworks.django import clear_tables, conf, engines, outbox, register_admin
 from pillarbox.frameworks.django.admin import get_site
 from pillarbox.frameworks.django.checks import check_databases
@@ -126,6 +128,29 @@ class Admin(TransactionTestCase):
         assert column("SELECT acted_by FROM pillarbox_repair") == []
         assert submit(operator, discard, ticket) == 303
         assert column("SELECT acted_by FROM pillarbox_repair") == ["ada"]
+
+    def test_an_operator_replays_discards_and_resolves(self):
+        def charge(key):
+            raise TimeoutError
+
+        def act(url, **fields):
+            form = urlencode({"ticket": read_ticket(operator, DASHBOARD + url), "reason": "test", **fields})
+            return operator.post(DASHBOARD + url, form, "application/x-www-form-urlencoded", follow=True)
+
+        operator, engine = log_in("operate_dashboard"), engines.standalone_engine("default")
+        replayed, discarded = add_dead_letter(), add_dead_letter()
+        with patch("pillarbox.ops.dashboard.actions.CANARY_TIMEOUT", 0):
+            self.assertContains(act(f"replay?id={replayed}&to=orders"), "Replayed one")
+        self.assertContains(act(f"discard?id={discarded}&to=orders", number=1), "Discarded 1 event")
+        assert column("SELECT state FROM pillarbox_parked ORDER BY id") == ["RETRY", "DISCARDED"]
+
+        with suppress(TimeoutError):
+            Effects("billing", engine).call(str(replayed), "charge", charge)
+        (effect_id,) = column("SELECT effect_id FROM pillarbox_inbox_effect")
+        self.assertContains(act(f"resolve?effect={effect_id}", verdict="done"), "The handler needs the call")
+        self.assertContains(act(f"resolve?effect={effect_id}", verdict="done", answer="null"), "Resolved an effect")
+        self.assertContains(act(f"resolve?effect={effect_id}", verdict="done", answer="7"), "Corrected the result")
+        assert column("SELECT answer FROM pillarbox_inbox_effect") == ["7"]
 
     def test_atomic_requests_do_not_lock_the_dashboard_out_of_sqlite(self):
         discard, operator = f"{DASHBOARD}discard?id={add_dead_letter()}&to=orders", log_in("operate_dashboard")
