@@ -45,7 +45,7 @@ def test_the_configured_rate_applies_to_the_inbox(shop: Shop, inline: Inline) ->
 
 
 def test_keep_is_rejected_if_it_is_invalid_or_shorter_than_the_redelivery_window(shop: Shop, inline: Inline) -> None:
-    result = inline.run("prune", "--part", "inbox", "--keep", "15d", env=shop.env)
+    result = inline.run("prune", "--part", "inbox", "--keep", "21d", env=shop.env)
     assert result.code == 3
     assert "may be delivered again for 21 days" in result.err
     assert inline.run("prune", "--part", "inbox", "--keep", "15d", "--force", env=shop.env).code == 0

@@ -1,5 +1,6 @@
 """Pruning keeps the events that a consumer has not had, and those that another pruner is to archive."""
 
+import math
 import threading
 import time
 from collections.abc import Iterator
@@ -18,7 +19,7 @@ from pillarbox import Destination, Event, Outbox, install, relay_for
 from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.core.inbox.sql import gaps
 from pillarbox.core.relay.relay import RelayStats
-from pillarbox.core.retention import background
+from pillarbox.core.retention import background, consumer_delays
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.connections.transactions import Transactions
 from pillarbox.db.schema import inbox_metadata, outbox_metadata
@@ -26,7 +27,7 @@ from pillarbox.db.sql import incidents
 from pillarbox.errors import BrokerMisconfiguredError, BrokerUnavailableError
 from pillarbox.ops.doctor.sql.server import INBOX_TABLES_FOR_PRUNING, REQUIRED_PRIVILEGES
 from pillarbox.support.config import load_in_application
-from pillarbox.wiring.pruning import create_pruner
+from pillarbox.wiring.pruning import create_delays, create_pruner
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness
 from pillarbox_lab.ports import free_port
 from services.access import unique
@@ -257,7 +258,7 @@ def test_the_expired_messages_of_a_paused_consumer_in_another_database_are_no_pr
             assert shop.prune() == 0
 
 
-@pytest.mark.long
+@pytest.mark.matrix("once")
 def test_a_relay_does_not_examine_a_stopped_consumers_events_in_each_run(shop: Shop, monkeypatch) -> None:
     monkeypatch.setattr(background, "MAX_RESCANNED_EVENTS", 10)
     stop_consumer_for_eight_days(shop)
@@ -288,7 +289,6 @@ def test_a_temporary_consumer_in_another_database_delays_nothing_once_it_has_sto
     assert shop.prune() == (21 if is_named else 0)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("name", "left"), [("cache", (4, 3)), ("temporary:cache", (1, 0))])
 def test_the_database_broker_keeps_nothing_for_a_temporary_consumer(shop: Shop, name: str, left) -> None:
     def publish(count: int) -> None:
@@ -345,6 +345,69 @@ def test_a_broker_shows_that_a_stopped_consumer_has_read_and_is_pillarboxs(remot
     assert [subscription.is_other_client for subscription in seen] == [False, False]
 
 
+@pytest.mark.matrix("once")
+def test_a_dead_letter_stays_for_the_stopped_consumer_of_its_other_destination(shop: Shop) -> None:
+    shop.publish(1)
+    shop.consume(1)
+    shop.publish(1, to=[shop.harness.under_test.new_source(), shop.harness.source])
+    shop.publish(1)
+    with shop.engine.begin() as connection:  # The first destination of event 2 becomes a dead letter.
+        connection.execute(text("DELETE FROM pillarbox_receipt WHERE id = 2 AND destination_no = 0"))
+        columns = "partition_no, key_hash, id, destination_no, state, attempts, error, error_at"
+        values = "0, 1, 2, 0, 'DEAD', 1, 'rejected', '2020-01-01 00:00:00'"
+        connection.execute(text(f"INSERT INTO pillarbox_parked ({columns}) VALUES ({values})"))
+    shop.pass_days(8)
+    shop.prune("--keep-dead", "1d")
+    assert shop.count("pillarbox_parked") == 1
+
+    assert shop.run("retire", shop.name, "--reason", "removed").code == 0
+    shop.prune("--keep-dead", "1d")
+    assert shop.count("pillarbox_parked") == 0
+
+
+def test_resolving_the_missed_events_ends_the_period_after_a_delay(remote_shop: Shop) -> None:
+    shop = remote_shop
+    shop.publish(1)
+    shop.consume(1)
+    shop.pass_days(4)
+    shop.prune()
+    shop.publish(21)
+    shop.pass_days(8)
+    shop.prune()
+    shop.consume(21)
+    assert shop.prune() == 0
+
+    assert shop.run("ack", "consumer-missed-events", "--resolved", "--reason", "published again").code == 0
+    shop.prune()
+    assert shop.count("pillarbox_event") == 1
+
+
+def test_a_relay_asks_the_broker_again_and_finds_a_new_consumer(remote_shop: Shop, monkeypatch) -> None:
+    shop = remote_shop
+    shop.publish(1)
+    delays = create_delays(load_in_application({"database": shop.url, "broker": shop.broker}))
+    delays.measure(Transactions(shop.engine))
+    shop.consume(1)
+    shop.publish(1)
+
+    two_hours_later = SimpleNamespace(monotonic=lambda: time.monotonic() + 7_200)
+    monkeypatch.setattr(consumer_delays, "time", two_hours_later)
+    assert delays.measure(Transactions(shop.engine)).for_destination(shop.harness.source) == math.inf
+
+
+def test_the_database_broker_keeps_the_messages_of_a_running_temporary_consumer(remote_shop: Shop) -> None:
+    shop = remote_shop
+    consumer = shop.harness.recording_consumer("temporary:cache", broker=f"database+{shop.url}")
+    with consumer.start():
+        consumer.pause()
+        with shop.engine.begin() as connection:
+            Outbox().add(connection, Event({"n": 0}, type="thing.happened"), to=shop.harness.source)
+        relay_for(shop.url, "database", retention=None).run(until_empty=True)
+
+        shop.prune("--keep", "0", PILLARBOX_BROKER="database")
+        assert shop.count("pillarbox_broker_message") == 1
+
+
 def test_pruning_does_not_wait_for_a_consumer_that_has_had_the_events(shop: Shop) -> None:
     shop.publish(21)
     shop.pass_days(8)
@@ -353,7 +416,6 @@ def test_pruning_does_not_wait_for_a_consumer_that_has_had_the_events(shop: Shop
     assert (shop.prune(), shop.list_growth_findings()) == (20, [])
 
 
-@pytest.mark.matrix("once")
 @pytest.mark.parametrize("cause", ["consumer-missed-events", "broker-changed"])
 def test_pruning_waits_until_a_loss_in_the_broker_is_resolved(shop: Shop, cause: str) -> None:
     shop.publish(21)

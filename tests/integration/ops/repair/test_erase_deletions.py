@@ -101,7 +101,7 @@ def application(database_url: str, inline: Inline, monkeypatch: pytest.MonkeyPat
 
 
 @on_databases("sqlite", "postgres", "mysql")
-@pytest.mark.matrix("each_case")
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
 def test_a_deleted_person_is_erased_only_after_the_deletion_has_reached_the_copy(application: Application) -> None:
     application.execute("DELETE FROM products WHERE id = 1")
     application.assert_refused("products has changes without an event")
