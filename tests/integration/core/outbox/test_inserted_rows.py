@@ -125,3 +125,24 @@ def test_the_row_ids_of_a_batch_may_have_gaps(engine: Engine) -> None:
         connection.rollback()
 
     assert deliveries == list_expected_deliveries(events, queued)
+
+
+class SafeText(str):
+    __slots__ = ()
+
+
+class FrozenTime(datetime):
+    pass
+
+
+@on_drivers("postgres-psycopg", "postgres-psycopg2")
+def test_several_events_keep_line_breaks_quotes_and_values_of_subclasses(engine: Engine) -> None:
+    keys = ['a\n"b"\\n', SafeText("null"), "é\u2028😀"]
+    events = [Event({}, type="one", key=key, occurred_at=FrozenTime(2020, 1, 2, 3, 4, 5, 6, UTC)) for key in keys]
+    with engine.connect() as connection:
+        OUTBOX.add_all(connection, events)
+        query = select(outbox_event.c.event_key, outbox_event.c.occurred_at).order_by(outbox_event.c.id)
+        stored = connection.execute(query).all()
+        connection.rollback()
+
+    assert stored == [(key, PAST.replace(microsecond=6)) for key in keys]
