@@ -54,7 +54,7 @@ class ParkingHarness:
     """One process of a consumer. The key of an event is the first letter of its ID, so "a2" follows "a1".
 
     Args:
-        has_leases: Whether the broker has leases, so that handlers without a transaction need only a check.
+        has_leases: Whether the broker has leases, so that handlers without a transaction need only screening.
     """
 
     def __init__(

@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Inbox, PillarboxError, Received
 from pillarbox.core.inbox.once import OnceHandler
-from pillarbox.core.inbox.sql.checks import CheckResult, record_and_check
+from pillarbox.core.inbox.sql.screening import ScreeningResult, record_and_screen
 from pillarbox.core.retention.sql.inbox_selection import read_page
 from pillarbox.ops.sql import inbox as inbox_queries
 from pillarbox_lab.conformance.consumer_harness import WAIT, Thing, write_effect
@@ -239,7 +239,7 @@ def test_unfinished_record_is_neither_counted_as_applied_nor_pruned(database: En
     with database.begin() as connection:
         assert inbox_queries.read_applied_times(connection, "e-1", [name]) == {}
         assert not inbox_queries.find_received(connection, name, ["e-1"])
-        assert record_and_check(connection, name, [], {"e-1": 7}, 1) == {"e-1": CheckResult.HELD}
+        assert record_and_screen(connection, name, [], {"e-1": 7}, 1) == {"e-1": ScreeningResult.HELD}
         assert Inbox(name).once(connection, "e-2")
         assert read_page(connection, name, " ", keep=-60).expired == ["e-2"]
         with pytest.raises(PillarboxError, match="PB-054"):

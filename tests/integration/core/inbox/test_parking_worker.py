@@ -552,7 +552,7 @@ def test_key_continues_only_after_a_confirmed_release(
     assert process.start() == ["a2"]
 
 
-# Checks and records of quick handlers
+# Screening and records of quick handlers
 
 
 @each_error

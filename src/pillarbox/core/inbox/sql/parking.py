@@ -26,9 +26,9 @@ from typing import Any, Final, Literal, NamedTuple
 from sqlalchemy import Connection
 
 from pillarbox.core.inbox.failures import Failure, ParkedState
-from pillarbox.core.inbox.sql.checks import HAS_CONSUMER
 from pillarbox.core.inbox.sql.holds import HoldSchedule, insert_holds, is_retry, schedule_holds, to_json
 from pillarbox.core.inbox.sql.records import ROWS_PER_STATEMENT, delete_records, insert_records
+from pillarbox.core.inbox.sql.screening import HAS_CONSUMER
 from pillarbox.db.dialects import MYSQL, POSTGRES, dialect_of
 from pillarbox.db.raw_sql import chunked, chunked_by_weight, encode_json, execute, placeholders
 from pillarbox.db.schema import MAX_ATTEMPTS, sanitize_text

@@ -1,4 +1,4 @@
-"""The SQL that records finished events and checks the next ones, for handlers without a transaction."""
+"""The SQL that records finished events and screens the next ones, for handlers without a transaction."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ HAS_CONSUMER: Final = "(consumer = ?) IS TRUE"
 With a plan from when few events were parked, PostgreSQL would otherwise read the whole primary key.
 """
 
-MAX_CHECKS: Final = 300
+MAX_SCREENED_EVENTS: Final = 300
 """With three parameters for each event, this stays below the 999 parameters of older SQLite versions."""
 
 
-class CheckResult(IntEnum):
+class ScreeningResult(IntEnum):
     """What the database knows about an event. If several apply, the lowest counts.
 
     An event with an unfinished record is parked like a held one. It becomes a dead letter when it is claimed.
@@ -35,10 +35,15 @@ class CheckResult(IntEnum):
     NEW = 3
 
 
-def record_and_check(
+_RESULT_OF_RECORD: Final = (
+    f"CASE WHEN applied_at IS NULL THEN {ScreeningResult.HELD:d} ELSE {ScreeningResult.RECORDED:d} END"
+)
+
+
+def record_and_screen(
     connection: Connection, consumer: str, succeeded: Sequence[str], hashes: Mapping[str, int], lock_wait: int
-) -> dict[str, CheckResult]:
-    """Insert the inbox records of the IDs in ``succeeded``, and check other events.
+) -> dict[str, ScreeningResult]:
+    """Insert the inbox records of the IDs in ``succeeded``, and screen other events.
 
     One statement reads all tables, so it cannot miss an event that another process moves from parked to recorded.
     On PostgreSQL, that statement also inserts the records, and needs no transaction.
@@ -51,26 +56,26 @@ def record_and_check(
         return _run_on_postgres(connection, consumer, succeeded, hashes, lock_wait)
 
     insert_records(connection, consumer, succeeded)
-    return _check(connection, consumer, hashes) if hashes else {}
+    return _screen(connection, consumer, hashes) if hashes else {}
 
 
-def _check(connection: Connection, consumer: str, hashes: Mapping[str, int]) -> dict[str, CheckResult]:
+def _screen(connection: Connection, consumer: str, hashes: Mapping[str, int]) -> dict[str, ScreeningResult]:
     dialect = dialect_of(connection)
     id_list = placeholders(hashes)
     sql = f"""
-        SELECT CASE WHEN applied_at IS NULL THEN {CheckResult.HELD:d} ELSE {CheckResult.RECORDED:d} END, event_id, 0
+        SELECT {_RESULT_OF_RECORD}, event_id, 0
         FROM pillarbox_inbox_event{dialect.force_index()}
         WHERE consumer = ? AND event_id IN ({id_list})
         UNION ALL
-        SELECT {CheckResult.PARKED_OR_ERASED:d}, event_id, 0
+        SELECT {ScreeningResult.PARKED_OR_ERASED:d}, event_id, 0
         FROM pillarbox_inbox_parked
         WHERE {HAS_CONSUMER} AND event_id IN ({id_list})
         UNION ALL
-        SELECT {CheckResult.PARKED_OR_ERASED:d}, event_id, 0
+        SELECT {ScreeningResult.PARKED_OR_ERASED:d}, event_id, 0
         FROM pillarbox_inbox_erasure
         WHERE event_id IN ({id_list})
         UNION ALL
-        SELECT {CheckResult.HELD:d}, NULL, key_hash
+        SELECT {ScreeningResult.HELD:d}, NULL, key_hash
         FROM pillarbox_inbox_hold{dialect.force_index()}
         WHERE {dialect.id_in(hashes.values(), "key_hash")} AND consumer = ?
         LIMIT {4 * len(hashes)}
@@ -80,32 +85,32 @@ def _check(connection: Connection, consumer: str, hashes: Mapping[str, int]) -> 
     held_hashes = {key_hash for _, event_id, key_hash in rows if event_id is None}
     results = {}
     for event_id, key_hash in hashes.items():
-        results[event_id] = CheckResult.HELD if key_hash in held_hashes else CheckResult.NEW
+        results[event_id] = ScreeningResult.HELD if key_hash in held_hashes else ScreeningResult.NEW
 
     for result, event_id, _ in rows:
         if event_id is not None:
-            results[event_id] = min(results[event_id], CheckResult(result))
+            results[event_id] = min(results[event_id], ScreeningResult(result))
 
     return results
 
 
 def _run_on_postgres(
     connection: Connection, consumer: str, succeeded: Sequence[str], hashes: Mapping[str, int], lock_wait: int
-) -> dict[str, CheckResult]:
+) -> dict[str, ScreeningResult]:
     # Even without rows, the INSERT fails on a read-only server. No handler then starts that could not be recorded.
     records = (consumer, encode_json(sorted(succeeded)))
     if not hashes:
         execute(connection, _postgres_record_sql(lock_wait), *records)
         return {}
 
-    sql = _postgres_record_and_check_sql(lock_wait)
+    sql = _postgres_record_and_screen_sql(lock_wait)
     event_ids = encode_json(list(hashes))
     key_hashes = array_literal(hashes.values())
     rows = execute(connection, sql, *records, consumer, consumer, consumer, event_ids, key_hashes)
 
-    results = dict.fromkeys(hashes, CheckResult.NEW)
+    results = dict.fromkeys(hashes, ScreeningResult.NEW)
     for event_id, result in rows:
-        results[event_id] = CheckResult(result)
+        results[event_id] = ScreeningResult(result)
     return results
 
 
@@ -121,32 +126,26 @@ def _postgres_record_sql(lock_wait: int) -> str:
 
 
 @lru_cache
-def _postgres_record_and_check_sql(lock_wait: int) -> str:
+def _postgres_record_and_screen_sql(lock_wait: int) -> str:
     return one_line(f"""
-        WITH recorded AS (
-            INSERT INTO pillarbox_inbox_event (consumer, event_id, applied_at)
-            SELECT CAST(? AS varchar), id, clock_timestamp()
-            FROM json_array_elements_text(CAST(CAST(? AS text) AS json)) AS id
-            WHERE (SELECT set_config('lock_timeout', '{lock_wait:d}s', true) <> '')
-            ON CONFLICT (consumer, event_id) DO NOTHING
-        )
+        WITH recorded AS ({_postgres_record_sql(lock_wait)})
         SELECT id, result
         FROM (
             SELECT id, COALESCE(
                 (
-                    SELECT CASE WHEN applied_at IS NULL THEN {CheckResult.HELD:d} ELSE {CheckResult.RECORDED:d} END
+                    SELECT {_RESULT_OF_RECORD}
                     FROM pillarbox_inbox_event
                     WHERE consumer = ? AND event_id = v.id
                 ), (
-                    SELECT {CheckResult.PARKED_OR_ERASED:d}
+                    SELECT {ScreeningResult.PARKED_OR_ERASED:d}
                     FROM pillarbox_inbox_parked
                     WHERE consumer = ? AND event_id = v.id
                 ), (
-                    SELECT {CheckResult.PARKED_OR_ERASED:d}
+                    SELECT {ScreeningResult.PARKED_OR_ERASED:d}
                     FROM pillarbox_inbox_erasure
                     WHERE event_id = v.id
                 ), (
-                    SELECT {CheckResult.HELD:d}
+                    SELECT {ScreeningResult.HELD:d}
                     FROM pillarbox_inbox_hold
                     WHERE consumer = ? AND key_hash = v.hash
                 )
@@ -156,6 +155,6 @@ def _postgres_record_and_check_sql(lock_wait: int) -> str:
                 unnest(CAST(CAST(? AS text) AS bigint[]))
             ) AS v(id, hash)
             OFFSET 0
-        ) AS checked
+        ) AS screened
         WHERE result IS NOT NULL
     """)
