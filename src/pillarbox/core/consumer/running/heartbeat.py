@@ -26,6 +26,7 @@ from pillarbox.core.consumer.coordination.context import WATCH_SECONDS, Consumer
 from pillarbox.core.consumer.coordination.monitoring import LoopState, event_age
 from pillarbox.core.consumer.coordination.moved_handlers import digest_handlers
 from pillarbox.core.consumer.reporting.error_reporting import is_from_server
+from pillarbox.core.consumer.scheduling.sharing import find_max_offer_age
 from pillarbox.core.consumer.settings import FailurePolicy
 from pillarbox.core.inbox.sql import heartbeats, pauses
 from pillarbox.core.inbox.sql.claims import find_holds_and_pauses
@@ -48,7 +49,6 @@ _log = get_logger("pillarbox.consumer")
 
 _SAMPLE_SECONDS: Final = 1.0
 _WAIT_SECONDS: Final = 2.0  # how long the first and the last heartbeat may delay the consumer
-_OFFER_DELAY_SECONDS: Final = 1.0  # how long after one process the others may receive their part of a burst
 
 T = TypeVar("T")
 
@@ -391,8 +391,7 @@ class _Sender:
     def _find_offered_sources(self, entry: _Entry) -> set[str]:
         """Return the sources of the consumer's other processes that offer their workers."""
         name = entry.runtime.name
-        # An offer from before the backlog does not count, because its process may now be just as busy.
-        max_age = min(entry.sampler.seconds_behind - _OFFER_DELAY_SECONDS, 2 * heartbeats.INTERVAL_SECONDS)
+        max_age = find_max_offer_age(entry.sampler.seconds_behind)
         if max_age <= 0:
             return set()
 
