@@ -71,8 +71,7 @@ def test_no_message_remains_behind_a_removed_one_if_the_lease_expires_during_the
     for job in jobs:
         scheduler.add(job)
     answers = iter([True] * 50 + [False] * 50)
-    scheduler.remove_revoked(lambda _: next(answers))
-    assert set(scheduler) == set(jobs[:50])
+    assert scheduler.find_revoked(lambda _: next(answers)) == jobs[50:]
 
 
 def test_process_that_was_paused_beyond_its_lease_does_not_start_the_handler(harness: ConsumerHarness) -> None:
