@@ -10,6 +10,7 @@ from tests.support.paths import ROOT
 
 PRINT_ISOLATION_LEVELS = """
 from django.db import connection
+from pillarbox.core.consumer.transactions.own_statements import OwnStatements
 from pillarbox.frameworks.django.inbox_connection import DjangoInboxConnection
 from pillarbox.frameworks.django.transactions import atomic_engine
 
@@ -22,7 +23,7 @@ def sees_new_commits(transaction):
     return transaction.exec_driver_sql("SELECT count(*) FROM pillarbox_inbox_event").scalar() > before
 
 inbox = DjangoInboxConnection(atomic_engine("default"))
-in_write, in_read = inbox.write(sees_new_commits), inbox.read(sees_new_commits)
+in_write, in_read = OwnStatements(inbox).write(sees_new_commits), OwnStatements(inbox).read(sees_new_commits)
 handler_connection = inbox.begin()
 print(f"{in_write=} {in_read=} in_handler={sees_new_commits(handler_connection)}")
 inbox.end()
@@ -108,6 +109,7 @@ import sqlite3
 from contextlib import closing
 from django.db import connection, transaction
 from sqlalchemy.exc import OperationalError
+from pillarbox.core.consumer.transactions.own_statements import OwnStatements
 from pillarbox.frameworks.django.inbox_connection import DjangoInboxConnection
 from pillarbox.frameworks.django.transactions import atomic_engine
 
@@ -127,10 +129,11 @@ with connect() as writer:
     writer.execute("BEGIN IMMEDIATE")
     inbox.check()
     try:
-        inbox.write(is_locked)
+        OwnStatements(inbox).write(is_locked)
     except OperationalError as error:
         print(error.orig)
-in_read, in_write, handler_connection = inbox.read(is_locked), inbox.write(is_locked), inbox.begin()
+in_read, in_write = OwnStatements(inbox).read(is_locked), OwnStatements(inbox).write(is_locked)
+handler_connection = inbox.begin()
 in_handler = is_locked(handler_connection)
 inbox.end()
 with transaction.atomic():
@@ -225,6 +228,7 @@ REPLACE_A_CLOSED_CONNECTION = """
 from django.db import connection
 from pillarbox.core.consumer.transactions import borrowed_connection
 from pillarbox.core.consumer.transactions.connection_pool import Borrower, ConnectionPool
+from pillarbox.core.consumer.transactions.own_statements import OwnStatements
 from pillarbox.frameworks.django.inbox_connection import DjangoInboxConnection
 from pillarbox.frameworks.django.transactions import atomic_engine
 
@@ -256,6 +260,7 @@ REPLACE_A_SILENT_CONNECTION = """
 import faulthandler
 from django.db import connection
 from pillarbox.core.consumer.transactions import borrowed_connection, connection_pool
+from pillarbox.core.consumer.transactions.own_statements import OwnStatements
 from pillarbox.frameworks.django.inbox_connection import DjangoInboxConnection
 from pillarbox.frameworks.django.transactions import atomic_engine
 from pillarbox_lab.proxy import FaultProxy

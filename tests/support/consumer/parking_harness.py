@@ -13,6 +13,7 @@ from pillarbox.core.consumer.parking.worker import ParkingWorker
 from pillarbox.core.consumer.reporting.error_reporting import DatabaseOutage
 from pillarbox.core.consumer.scheduling.jobs import Job, WorkerResult
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
+from pillarbox.core.consumer.transactions.own_statements import OwnStatements
 from pillarbox.core.inbox.sql.claims import Claimant
 from pillarbox.db.schema import inbox_event, inbox_hold, inbox_parked
 from tests.support.consumer.queue_harness import QueueHarness
@@ -22,7 +23,7 @@ T = TypeVar("T")
 LONGEST_BACKOFF_SECONDS = 20
 
 
-class UnreliableConnection(InboxConnection):
+class UnreliableConnection(OwnStatements):
     """Raises or calls each of its attributes once, when the next transaction reaches that point."""
 
     error_before_commit: Exception | None = None
@@ -50,6 +51,17 @@ class UnreliableConnection(InboxConnection):
             action()
 
 
+class UnreliableCallbackConnection(InboxConnection):
+    """Raises ``error_before_commit`` once."""
+
+    error_before_commit: Exception | None = None
+
+    def commit(self) -> None:
+        if error := vars(self).pop("error_before_commit", None):
+            raise error
+        super().commit()
+
+
 class ParkingHarness:
     """One process of a consumer. The key of an event is the first letter of its ID, so "a2" follows "a1".
 
@@ -69,8 +81,8 @@ class ParkingHarness:
         if has_leases:
             self.workflow.quick_handlers.is_leased = lambda _: True
 
-        self.inbox = UnreliableConnection(engine)
-        self.callback_inbox = UnreliableConnection(engine)
+        self.inbox = UnreliableConnection(InboxConnection(engine))
+        self.callback_inbox = UnreliableCallbackConnection(engine)
         self.outage = DatabaseOutage("stock", self.clock.monotonic)
         skip_locked = engine.dialect.name != "sqlite"
         self.claimant = Claimant("stock", ["orders", "audit"], uuid4().hex, lease=3600, skip_locked=skip_locked)

@@ -14,6 +14,7 @@ from pillarbox import Consumer, Event, Outbox, Received, after_commit, install
 from pillarbox.core.consumer.transactions import connection_pool
 from pillarbox.core.consumer.transactions.connection_pool import Borrower, ConnectionPool
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
+from pillarbox.core.consumer.transactions.own_statements import OwnStatements
 from pillarbox.core.inbox.sql.records import (
     finish_records_by_commit,
     insert_record,
@@ -289,7 +290,7 @@ def test_other_work_does_not_commit_the_record_of_the_reserved_event(
     if work == "another event":
         apply(inbox, consumer, "other")
     else:
-        inbox.write(lambda connection: insert_record(connection, consumer, "other"))
+        OwnStatements(inbox).write(lambda connection: insert_record(connection, consumer, "other"))
 
     with database.connect() as connection:
         sql = text("SELECT event_id FROM pillarbox_inbox_event WHERE consumer = :consumer ORDER BY event_id")
@@ -303,11 +304,11 @@ def test_a_worker_does_not_keep_a_connection_for_which_another_waits(
         connection_pool, "OVERFLOW_WAIT_SECONDS", 60
     )  # The other worker opens no connection of its own.
     with closing(InboxConnection(inbox.engine, None, Borrower(pool))) as other, ThreadPoolExecutor() as executor:
-        attempts = list[Future[InboxConnection]]()
+        attempts = list[Future[connection_pool.OpenConnection]]()
 
         def let_the_other_wait() -> None:
-            attempts.append(executor.submit(other.connect))
+            attempts.append(executor.submit(other.acquire))
             wait_until(lambda: pool.has_waiting_borrowers)
 
         apply(inbox, unique("consumer"), "current", before_commit=let_the_other_wait)
-        assert attempts[0].result(30) is other
+        assert attempts[0].result(30).guard is other.guard

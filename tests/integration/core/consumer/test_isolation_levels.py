@@ -17,6 +17,7 @@ from pillarbox import Consumer, Received, RetryPolicy, separate_transaction
 from pillarbox.core.consumer.parking import failure_handling
 from pillarbox.core.consumer.parking.failure_handling import QUICK_CONFLICT_RETRIES
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
+from pillarbox.core.consumer.transactions.own_statements import OwnStatements
 from pillarbox.core.inbox.sql.records import insert_record
 from pillarbox.support.config import retry
 from pillarbox_lab.conformance.consumer_harness import WAIT, Thing, write_effect
@@ -210,7 +211,7 @@ def test_own_transactions_stay_at_read_committed(service: Service) -> None:
     engine = at_level(service, "SERIALIZABLE").engine
     assert isinstance(engine, Engine)
     with closing(InboxConnection(engine)) as inbox:
-        for run in (inbox.read, inbox.write):
+        for run in (OwnStatements(inbox).read, OwnStatements(inbox).write):
             assert run(Connection.get_isolation_level) == "READ COMMITTED"
             assert inbox.begin(inbox.choose_level()).get_isolation_level() == "SERIALIZABLE"
             inbox.end()
@@ -221,7 +222,7 @@ def test_own_transactions_stay_at_read_committed(service: Service) -> None:
 def test_own_single_statement_does_not_use_the_servers_default_level(service: Service, database: Engine) -> None:
     assert isinstance(service.engine, Engine)
     with server_default(database, "SERIALIZABLE"), closing(InboxConnection(service.engine)) as inbox:
-        assert inbox.write_in_one_round_trip(Connection.get_isolation_level) == "READ COMMITTED"
+        assert OwnStatements(inbox).write_in_one_round_trip(Connection.get_isolation_level) == "READ COMMITTED"
 
 
 # Conflicts

@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Received
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
+from pillarbox.core.consumer.transactions.own_statements import OwnStatements
 from pillarbox.core.inbox.sql.records import insert_record
 from pillarbox.db.connections import network_timeouts
 from pillarbox.errors import DatabaseUnavailableError
@@ -127,7 +128,7 @@ def test_the_applications_timeout_wins_and_a_creator_gets_one_too(direct: Engine
     with_creator = create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(dsn))
     for engine, expected in (with_timeout, 77_000), (with_creator, 2_000):
         with closing(InboxConnection(InboxConnection.prepare_engine(engine))) as inbox:
-            assert inbox.write(read_timeouts) == (expected, "2000")
+            assert OwnStatements(inbox).write(read_timeouts) == (expected, "2000")
 
 
 @on_postgres

@@ -95,7 +95,9 @@ def test_one_failed_ping_replaces_all_free_connections(
     opened = record_instances(monkeypatch, OpenConnection)
     engine = InboxConnection.prepare_engine(create_engine(direct.url.set(port=proxy.port)))
     with closing(ConnectionPool(3)) as pool:
-        inboxes = [InboxConnection(engine, borrower=Borrower(pool)).connect() for _ in range(3)]
+        inboxes = [InboxConnection(engine, borrower=Borrower(pool)) for _ in range(3)]
+        for inbox in inboxes:
+            inbox.acquire()
         for inbox in inboxes:
             inbox.release()
 

@@ -11,7 +11,7 @@ from sqlalchemy import NullPool, create_engine, make_url, select
 from pillarbox import Consumer, Received, install
 from pillarbox.core.consumer.coordination.lifecycle import RunningConsumer
 from pillarbox.core.consumer.running.workers import JOIN_TIMEOUT_SECONDS
-from pillarbox.core.consumer.transactions import inbox_connection
+from pillarbox.core.consumer.transactions import own_statements
 from pillarbox.db.schema import inbox_hold
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing
 from pillarbox_lab.proxy import FaultProxy
@@ -32,7 +32,7 @@ WARNING = "finished handlers may run again"
 
 @pytest.fixture
 def harness(database_url: str, is_async: bool, monkeypatch: pytest.MonkeyPatch) -> ConsumerHarness:
-    monkeypatch.setattr(inbox_connection, "LOCK_WAIT_SECONDS", FOREVER)
+    monkeypatch.setattr(own_statements, "LOCK_WAIT_SECONDS", FOREVER)
     engine = create_engine(database_url, poolclass=NullPool)
     install(engine)
 

@@ -19,7 +19,7 @@ from pillarbox.core.consumer.parking.dead_letter_callback import NoConnectionErr
 from pillarbox.core.consumer.parking.poison_detection import CRASHES_BEFORE_DEAD_LETTER
 from pillarbox.core.consumer.scheduling.jobs import Done, NeedsRecord, Park
 from pillarbox.core.consumer.scheduling.workflow import SUCCESSOR_SECONDS
-from pillarbox.core.consumer.transactions import inbox_connection
+from pillarbox.core.consumer.transactions import own_statements
 from pillarbox.core.inbox.failures import Failure
 from pillarbox.core.inbox.sql import parking
 from pillarbox.core.inbox.sql.claims import Release
@@ -643,7 +643,7 @@ def test_shutdown_releases_each_claim_with_its_finished_events_and_delays_only_t
 def test_locked_holds_delay_only_their_own_keys_and_no_inbox_record(
     create_process: CreateProcess, database: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(inbox_connection, "LOCK_WAIT_SECONDS", FOREVER)
+    monkeypatch.setattr(own_statements, "LOCK_WAIT_SECONDS", FOREVER)
     process = create_process()
     claim_parked(process, "a1", "b1", "c1", "d1", "e1")
     process.write(parking.park, new_events("f1", failure=DEAD))
@@ -666,7 +666,7 @@ def test_locked_holds_delay_only_their_own_keys_and_no_inbox_record(
 def test_shutdown_waits_for_a_locked_hold_to_store_a_failure(
     create_process: CreateProcess, database: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(inbox_connection, "LOCK_WAIT_SECONDS", FOREVER)
+    monkeypatch.setattr(own_statements, "LOCK_WAIT_SECONDS", FOREVER)
     process = create_process()
     claim_parked(process, "a1")
     process.end("a1", Park(DEAD))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from typing import Final, Self
+from typing import Final
 
 from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.exc import DBAPIError, OperationalError
@@ -62,6 +62,8 @@ class BorrowedConnection:
     until `close`.
     """
 
+    is_configurable = True  # A test's connection must keep its options and timeouts.
+
     @staticmethod
     def prepare_engine(engine: Engine) -> Engine:
         """Return the engine for a consumer. On a server, that is a copy with timeouts and without a pool."""
@@ -102,7 +104,7 @@ class BorrowedConnection:
         """
         is_sqlite = not self.dialect.has_row_locks
         try:
-            connection = self._connect().connection
+            connection = self.acquire().connection
             if is_sqlite:  # do not wait for the write lock, which could time out on a busy database
                 connection.execution_options(**{BEGIN_OPTION: "DEFERRED"})
 
@@ -126,12 +128,6 @@ class BorrowedConnection:
         except TablesMissingError:
             self.close()  # Only a new connection finds the schema in which the inbox will be installed.
             raise
-
-    def connect(self) -> Self:
-        """Get the connection for the next transaction now. Raises SQLAlchemy's errors."""
-        if self._connection is None or self._connection.closed:
-            self._connect()
-        return self
 
     def release(self) -> None:
         """Give the connection back to its pool, if it has one. Close it instead if it may be in a bad state.
@@ -181,7 +177,8 @@ class BorrowedConnection:
         is_lost = opened.connection.closed or opened.connection.invalidated
         return not (is_lost or guard.left_open or guard.state.is_left(guard.watched))
 
-    def _connect(self) -> OpenConnection:
+    def acquire(self) -> OpenConnection:
+        """Return a working connection for the next transaction. Raises SQLAlchemy's errors."""
         borrower = self._borrower
         started_at = time.monotonic()
         while True:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from sqlalchemy import Connection, Transaction
 
 from pillarbox.core.consumer.transactions.connection_pool import OpenConnection
-from pillarbox.core.consumer.transactions.inbox_connection import AsyncInboxConnection, InboxConnection, T
+from pillarbox.core.consumer.transactions.inbox_connection import AsyncInboxConnection, InboxConnection
+from pillarbox.core.consumer.transactions.own_statements import OwnStatements
 from pillarbox.core.inbox.sql.own_schema import pin_inbox_schema
 from pillarbox.db.application.outer_transactions import is_same_database
 from pillarbox.db.connections.credentials import Database
@@ -18,20 +17,18 @@ from pillarbox.guards.handling.transaction_guard import TransactionGuard
 class SavepointInboxConnection(InboxConnection):
     """Uses a test's connection, and never commits, configures or closes it."""
 
+    is_configurable = False
+
     def __init__(self, connection: Connection) -> None:
         super().__init__(connection.engine)
         self._test_connection = connection
-        self._write_timeouts = None
 
     def is_connected_to(self, database: Database) -> bool:
         """Return whether a consumer of ``database`` would connect to the test's database."""
         return is_same_database(self.engine, database)
 
     def check(self) -> None:
-        self.read(lambda connection: check_schema(connection, part="inbox"))
-
-    def read(self, work: Callable[[Connection], T]) -> T:
-        return self.write(work)
+        OwnStatements(self).read(lambda connection: check_schema(connection, part="inbox"))
 
     def release(self) -> None:
         """Keep the connection."""
@@ -39,7 +36,7 @@ class SavepointInboxConnection(InboxConnection):
     def close(self) -> None:
         """Keep the connection."""
 
-    def _connect(self) -> OpenConnection:
+    def acquire(self) -> OpenConnection:
         if self._opened is None:
             guard = TransactionGuard(self._test_connection)
             if self.dialect.has_server:
