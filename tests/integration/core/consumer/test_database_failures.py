@@ -17,6 +17,7 @@ from sqlalchemy.orm import Session
 from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.core.consumer.transactions import borrowed_connection
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
+from pillarbox.core.consumer.transactions.own_statements import OwnStatements
 from pillarbox.core.inbox.sql.records import insert_record, start_records_with_lock_timeout
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
@@ -425,11 +426,11 @@ def test_the_server_ends_the_transaction_of_a_frozen_consumer(direct: Engine, mo
     harness = ConsumerHarness(InMemory(), direct)
     consumer, message = harness.recording_consumer(), harness.message()
     frozen, idle = InboxConnection(direct), InboxConnection(direct)
-    assert idle.write(lambda connection: insert_record(connection, consumer.name, "before"))
+    assert OwnStatements(idle).write(lambda connection: insert_record(connection, consumer.name, "before"))
     start_records_with_lock_timeout(frozen.begin(), consumer.name, [message.event_id], frozen.idle_timeout)
     harness.send(message)
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.applied == 1, WAIT)
-    assert idle.write(lambda connection: insert_record(connection, consumer.name, "after"))
+    assert OwnStatements(idle).write(lambda connection: insert_record(connection, consumer.name, "after"))
     frozen.close()
     idle.close()

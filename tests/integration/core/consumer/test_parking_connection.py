@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Event, FailurePolicy, Outbox, Received
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
-from pillarbox.core.consumer.transactions.parking_connection import PooledParkingConnection
+from pillarbox.core.consumer.transactions.own_statements import PooledParkingConnection
 from pillarbox.core.consumer.transactions.shared_connections import share_connections
 from pillarbox.db.connections.sharing import POOL_SIZE, shared_pool
 from pillarbox.db.raw_sql import fetch_value

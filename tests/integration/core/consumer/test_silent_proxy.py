@@ -105,7 +105,8 @@ def test_one_failed_ping_replaces_all_free_connections(
         pinged = list[OpenConnection]()
         is_alive = OpenConnection.is_alive
         monkeypatch.setattr(OpenConnection, "is_alive", lambda each: pinged.append(each) or is_alive(each))
-        inboxes[0].connect().release()
+        inboxes[0].acquire()
+        inboxes[0].release()
 
         assert len(pinged) == 1
         assert [each.connection.closed for each in opened] == [True, True, True, False]

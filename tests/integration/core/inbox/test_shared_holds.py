@@ -15,7 +15,7 @@ from pillarbox.core.consumer.scheduling.jobs import ClaimKind
 from pillarbox.core.inbox.failures import Failure
 from pillarbox.core.inbox.sql import heartbeats, parking
 from pillarbox.core.inbox.sql.claims import Claimant, Release
-from pillarbox.core.inbox.sql.holds import find_shared_holds
+from pillarbox.core.inbox.sql.holds import find_holds
 from pillarbox.core.inbox.sql.parking import NewEvent
 from pillarbox.db.dialects import dialect_of
 from tests.support.consumer.queue_harness import QueueHarness
@@ -59,7 +59,7 @@ def test_later_events_of_shared_keys_count_up_to_a_limit_for_each_key(connection
     park(connection, [1, 2, 3], shared=False)
     park(connection, [2, 3, 4])
     park(connection, [3] * 20, shared=False)
-    assert find_shared_holds(connection, "stock", [1, 2, 3, 4, 5]) == {2, 3, 4}
+    assert find_holds(connection, "stock", [1, 2, 3, 4, 5], only_shared=True) == {2, 3, 4}
     assert CLAIMANT.count_shared_events(connection, most_per_key=10) == 2 + 10 + 1
     assert replace(CLAIMANT, sources=["payments"]).count_shared_events(connection, most_per_key=10) == 0
 
@@ -71,7 +71,7 @@ def test_failed_events_and_those_behind_them_do_not_count(connection: Connection
     assert CLAIMANT.count_shared_events(connection, most_per_key=10) == 3
     CLAIMANT.release(connection, [Release(1, failed=(hold.events[0].event_id, failure))])
     assert CLAIMANT.count_shared_events(connection, most_per_key=10) == 0
-    assert not find_shared_holds(connection, "stock", [1])
+    assert not find_holds(connection, "stock", [1], only_shared=True)
 
 
 @pytest.mark.parametrize("shared", [True, False])

@@ -1,10 +1,12 @@
 """The next step for each event of a batch, depending on the results of its transactions."""
 
 from collections.abc import Callable, Sequence
+from functools import cache
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from sqlalchemy import Engine, StaticPool, create_engine
 
 from pillarbox import FailurePolicy, Received
 from pillarbox.brokers.consuming import IncomingMessage
@@ -27,6 +29,7 @@ from pillarbox.core.consumer.scheduling.jobs import (
     WorkerResult,
 )
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
+from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
 from pillarbox.core.consumer.transactions.inbox_transaction import (
     Applied,
     DatabaseFailure,
@@ -39,6 +42,7 @@ from pillarbox.core.consumer.transactions.inbox_transaction import (
 from pillarbox.core.inbox.failures import Failure
 from pillarbox.core.inbox.sql.claims import ParkedEvent
 from pillarbox.core.inbox.sql.parking import hash_event_id, hash_key
+from pillarbox.db.schema import inbox_effect
 from pillarbox.effects.tracking import mark_unresolved
 from pillarbox.errors import UnknownTaskError
 from pillarbox.events.message import ID, OCCURRED_AT, TYPE
@@ -51,6 +55,13 @@ PARTLY_COMMITTED = PartlyCommitted.after(None)
 
 
 def handle(event: Received[Any]) -> None: ...
+
+
+@cache
+def open_empty_inbox() -> Engine:
+    engine = create_engine("sqlite://", poolclass=StaticPool)
+    inbox_effect.create(engine)
+    return engine
 
 
 class Batch:
@@ -103,7 +114,7 @@ class Batch:
         self.context.instruments = SimpleNamespace(observe=run_transaction)
         poison_detector = PoisonDetector(self.context, crash_loop=False)
         processor = Processor(self.context, self.outage, poison_detector, is_closed=lambda: self.is_stopping)
-        outcomes = processor.process(self.jobs, inbox=SimpleNamespace(read=lambda _: []))
+        outcomes = processor.process(self.jobs, InboxConnection(open_empty_inbox()))
 
         assert not results
         assert [job for job, _ in outcomes] == self.jobs

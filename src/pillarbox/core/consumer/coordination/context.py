@@ -99,10 +99,6 @@ class ConsumerContext(ABC):
         else:
             _log.warning("consumer %s is paused by %s until `pillarbox resume`: %s", self.name, pause.by, pause.reason)
 
-    def record_interval(self, seconds: float) -> None:
-        """Report in the last heartbeat that a scheduled run has succeeded, and when the next one starts."""
-        self.interval = seconds
-
     def record_connection_error(self, error: Exception) -> float:
         """Log an error after which the consumer reconnects, and return the seconds to wait before that."""
         if is_bug(error):

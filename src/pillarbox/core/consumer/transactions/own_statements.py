@@ -1,18 +1,25 @@
-"""Run Pillarbox's own statements on a worker's connection, between the transactions of its handlers."""
+"""The connections for a consumer's own statements: parking, claims and their renewal, gaps and positions.
+
+These statements never run the application's code. On a server, they therefore use Pillarbox's own connections, which
+are synchronous and have a timeout for each statement. Each call is one transaction, and raises SQLAlchemy's errors.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Final, TypeVar
 
-from sqlalchemy import Connection
-from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy import Connection, exc
 
 from pillarbox.core.consumer.transactions.connection_pool import OpenConnection
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
 from pillarbox.db.connections.execution_options import BEGIN_OPTION
+from pillarbox.db.connections.sharing import SharedPool
+from pillarbox.db.dialects import POSTGRES, dialect_of
 from pillarbox.db.errors import ErrorKind, classify_error
+from pillarbox.errors import DatabaseError
 
 T = TypeVar("T")
 
@@ -20,8 +27,58 @@ LOCK_WAIT_SECONDS: Final = 5
 """How long Pillarbox's own writes wait for a lock. Handlers keep the application's limit."""
 
 
+class PooledParkingConnection:
+    """Uses the process's `SharedPool`. An urgent one does not wait for slow statements."""
+
+    def __init__(self, pool: SharedPool, *, is_urgent: bool) -> None:
+        self.dialect = dialect_of(pool.engine)
+        self._pool = pool
+        self._is_urgent = is_urgent
+
+    def read(self, work: Callable[[Connection], T]) -> T:
+        return self._run(work, transaction=False)
+
+    def write(self, work: Callable[[Connection], T]) -> T:
+        return self._run(work, transaction=True)
+
+    def write_in_one_round_trip(self, work: Callable[[Connection], T]) -> T:
+        """Like `write`, but without a transaction on PostgreSQL, where ``work`` must have only one statement."""
+        return self._run(work, transaction=self.dialect is not POSTGRES)
+
+    def close(self) -> None:
+        """Do nothing. No connection is held between calls."""
+
+    def _run(self, work: Callable[[Connection], T], *, transaction: bool) -> T:
+        try:
+            return self._pool.run(partial(_run_work, work), transaction=transaction, periodic=self._is_urgent)
+        except _RejectedError as rejection:
+            raise rejection.error from rejection.error.__cause__
+        except DatabaseError as error:  # The callers decide by the server's error code.
+            raise error.__cause__ or exc.TimeoutError(error.message) from None
+
+
+class _RejectedError(Exception):
+    """Carries a statement's error past the pool, which then replaces only that connection.
+
+    After an unknown error, the pool would replace all of them, which the database broker takes for a failover. Here,
+    such an error usually comes from one event that the server cannot store.
+    """
+
+    def __init__(self, error: exc.DBAPIError) -> None:
+        self.error = error
+
+
+def _run_work(work: Callable[[Connection], T], connection: Connection) -> T:
+    try:
+        return work(connection)
+    except exc.DBAPIError as error:
+        if classify_error(error) is ErrorKind.UNKNOWN:
+            raise _RejectedError(error) from error
+        raise
+
+
 class OwnStatements:
-    """A `ParkingConnection` that runs each ``work`` in a transaction at READ COMMITTED. Raises SQLAlchemy's errors."""
+    """Uses an `InboxConnection` instead, at READ COMMITTED: on SQLite, and for a worker's own questions."""
 
     def __init__(self, inbox: InboxConnection) -> None:
         self.dialect = inbox.dialect
@@ -59,10 +116,13 @@ class OwnStatements:
             self._inbox.begin_read_committed(opened)
             yield
             self._inbox.commit()  # Also after a read, because psycopg discards its prepared statements at a rollback.
-        except (SQLAlchemyError, OSError) as error:
+        except (exc.SQLAlchemyError, OSError) as error:
             kind = classify_error(error)
             if kind is not ErrorKind.LOCK_CONFLICT:
                 self._inbox.require_reconnect(after_failover=kind is ErrorKind.READ_ONLY)
             raise
         finally:
             self._inbox.end()
+
+
+ParkingConnection = PooledParkingConnection | OwnStatements

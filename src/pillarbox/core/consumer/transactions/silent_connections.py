@@ -14,7 +14,7 @@ from sqlalchemy import Connection
 
 from pillarbox.core.consumer.reporting.error_reporting import describe_database_error, is_bug
 from pillarbox.core.consumer.transactions.connection_pool import ConnectionPool
-from pillarbox.core.consumer.transactions.parking_connection import ParkingConnection
+from pillarbox.core.consumer.transactions.own_statements import ParkingConnection
 from pillarbox.db.dialects import POSTGRES, dialect_of
 from pillarbox.db.raw_sql import execute, fetch
 from pillarbox.support.text.logs import get_logger

@@ -13,6 +13,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from sqlalchemy import Connection
 
+from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.core.inbox.failures import Failure
 from pillarbox.core.inbox.sql import parking, pauses
 from pillarbox.core.inbox.sql.holds import HoldSchedule, InboxHold, is_retry, lock_holds, match_shared, schedule_holds
@@ -65,6 +66,11 @@ class ParkedEvent(NamedTuple):
     @property
     def is_retry(self) -> bool:
         return is_retry(self.state, self.attempts)
+
+    def to_message(self) -> IncomingMessage:
+        return IncomingMessage(
+            self.source, self.headers, self.body, self.key, None, redelivered=True, origin=self.origin
+        )
 
 
 class ScheduledHold(NamedTuple):

@@ -108,31 +108,19 @@ class InboxHold(NamedTuple):
     scheduled_at: object = None
 
 
-def find_holds(connection: Connection, consumer: str, hashes: Collection[int]) -> set[int]:
-    """Return the hashes that have a hold. This neither takes nor waits for a lock."""
+def find_holds(
+    connection: Connection, consumer: str, hashes: Collection[int], *, only_shared: bool = False
+) -> set[int]:
+    """Return the hashes that have a hold, or one in `match_shared`. This neither takes nor waits for a lock."""
     if not hashes:
         return set()
 
     dialect = dialect_of(connection)
+    if_shared = f"AND {match_shared(connection)}" if only_shared else ""
     sql = f"""
         SELECT key_hash
         FROM pillarbox_inbox_hold{dialect.force_index()}
-        WHERE {dialect.id_in(hashes, "key_hash")} AND consumer = ?
-        LIMIT {len(hashes)}
-    """
-    return set(execute(connection, sql, consumer).scalars())
-
-
-def find_shared_holds(connection: Connection, consumer: str, hashes: Collection[int]) -> set[int]:
-    """Return the hashes whose hold satisfies `match_shared`."""
-    if not hashes:
-        return set()
-
-    dialect = dialect_of(connection)
-    sql = f"""
-        SELECT key_hash
-        FROM pillarbox_inbox_hold{dialect.force_index()}
-        WHERE {dialect.id_in(hashes, "key_hash")} AND consumer = ? AND {match_shared(connection)}
+        WHERE {dialect.id_in(hashes, "key_hash")} AND consumer = ? {if_shared}
         LIMIT {len(hashes)}
     """
     return set(execute(connection, sql, consumer).scalars())

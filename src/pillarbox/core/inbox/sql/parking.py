@@ -25,6 +25,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from sqlalchemy import Connection
 
+from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.core.inbox.failures import Failure, ParkedState
 from pillarbox.core.inbox.sql.holds import HoldSchedule, insert_holds, is_retry, schedule_holds, to_json
 from pillarbox.core.inbox.sql.records import ROWS_PER_STATEMENT, delete_records, insert_records
@@ -99,6 +100,12 @@ class NewEvent(NamedTuple):
     headers: Mapping[str, str]
     body: bytes
     failure: Failure | None = None
+
+    @classmethod
+    def of(cls, message: IncomingMessage, key_hash: int, event_id: str, failure: Failure | None = None) -> NewEvent:
+        return cls(
+            key_hash, event_id, message.source, message.origin, message.key, message.headers, message.body, failure
+        )
 
 
 class ParkResult(NamedTuple):
