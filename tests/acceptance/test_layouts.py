@@ -81,6 +81,9 @@ CASES = [
     Command("ack no-relay --reason test", {"audit": ADDED}, needs_selection=True),
     Command("switch-broker --reason test", {"audit": ADDED, "state": ANY}, needs_selection=True),
     Command(
+        "accept-database --reason test", {"audit": ADDED, "state": ANY, "inbox_pruning": ANY, "inbox_audit": ADDED}
+    ),
+    Command(
         "discard-unfinished --confirm DATABASE --reason test",
         DISCARDED | {"parked": ALL, "ready": ALL} | BOOKKEEPING,
         needs_selection=True,
@@ -106,6 +109,7 @@ CASES = [
 COMMANDS_WITHOUT_CASE = {
     "init": "It creates the tables of each layout.",
     "resync": "It needs published models, which only an application has.",
+    "use-partitions": "It needs Kafka, and refuses several outboxes.",
     "dashboard": "It serves the pages on which the actions run.",
     "metrics": "It runs until it is stopped, and reads each outbox separately with the monitor of `status`.",
     **dict.fromkeys(("run", "consume"), "A consumer's database comes from the application, not from a selection."),

@@ -55,7 +55,7 @@ def test_relays_and_consumers_wait_after_exactly_these_errors() -> None:
     codes = sorted(error.code.removeprefix("PB-") for error in CLASSES if is_transient(error.__new__(error)))
     assert codes == [
         *("004", "005", "006", "007", "008", "009", "031", "042", "057", "058"),
-        *("101", "102", "103", "156", "157", "170"),
+        *("101", "102", "103", "154", "156", "157", "170"),
     ]
 
 

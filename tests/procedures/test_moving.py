@@ -44,8 +44,9 @@ def test_a_moved_outbox_keeps_all_unfinished_events(workload: Workload) -> None:
     page = Page("moving-an-outbox", workload, OLD=workload.outbox.libpq_url, NEW=new.libpq_url)
     page.says("Stop the applications, the relays and the consumers")
     page.run_in_shell("pg_dump")
-    page.says("Start")
     workload.outbox = workload.inbox = new
+    page.run("accept-database")
+    page.says("Start")
 
     workload.finish()
     workload.assert_applied_once_in_order()
@@ -208,12 +209,12 @@ def test_events_that_went_to_the_wrong_broker_reach_the_right_one(workload: Work
 def test_more_kafka_partitions_keep_the_order(workload: Workload) -> None:
     workload.start()
 
-    Page("guides/kafka.md", workload).says("Stop the relays and let the consumers catch up first")
-    workload.consume()
     admin, topic = connect_to_kafka(workload.broker), workload.topic
     admin.create_partitions([NewPartitions(topic, 5)], operation_timeout=30)[topic].result(60)
     wait_until(lambda: len(admin.list_topics(topic, timeout=30).topics[topic].partitions) == 5)
-    workload.work()
+    workload.publish()
+    with workload.running():
+        assert "all 5 partitions" in Page("unused-partitions", workload, TOPIC=topic).run("use-partitions").out
 
     workload.finish()
     workload.assert_applied_once_in_order()

@@ -160,7 +160,6 @@ def test_a_staging_copy_runs_only_its_own_events_and_production_loses_none(workl
     page = Page("staging-copy", workload, DATABASE=name)
     page.says("--dry-run")
     page.run("discard-unfinished")
-    page.run("switch-broker")
 
     workload.finish()
     workload.assert_applied_once_in_order()

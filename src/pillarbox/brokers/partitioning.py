@@ -1,32 +1,34 @@
-"""Maps a message's key to a partition, as Kafka's Java client does."""
+"""How many of a topic's partitions get keys. The number must stay the same when a topic grows, or keys would move."""
 
 from __future__ import annotations
 
-from functools import lru_cache
-
-_SEED = 0x9747B28C
-_MULTIPLIER = 0x5BD1E995
-_MASK = 0xFFFFFFFF
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple, Protocol
 
 
-def murmur2(data: bytes) -> int:
-    """Return the unsigned 32-bit MurmurHash2 (by Austin Appleby, public domain) with the seed that Kafka uses."""
-    length = len(data)
-    h = _SEED ^ length
-    aligned_length = length & ~3
-    for start in range(0, aligned_length, 4):
-        k = int.from_bytes(data[start : start + 4], "little") * _MULTIPLIER & _MASK
-        k = (k ^ (k >> 24)) * _MULTIPLIER & _MASK
-        h = (h * _MULTIPLIER & _MASK) ^ k
+class PartitionCount(NamedTuple):
+    """Keys are spread over the first ``used`` of a topic's ``total`` partitions."""
 
-    if aligned_length < length:
-        h = (h ^ int.from_bytes(data[aligned_length:], "little")) * _MULTIPLIER & _MASK
-
-    h = (h ^ (h >> 13)) * _MULTIPLIER & _MASK
-    return h ^ (h >> 15)
+    used: int
+    total: int
 
 
-@lru_cache(maxsize=16_384)
-def partition_of_key(key: str, partitions: int) -> int:
-    """Return the key's partition number, as Kafka's Java client and librdkafka's ``murmur2_random`` compute it."""
-    return (murmur2(key.encode("utf-8")) & 0x7FFFFFFF) % partitions
+@dataclass(eq=False)
+class PartitionCounts:
+    """Connects a publisher with the outbox's record. Only the relay's main thread uses the database.
+
+    Attributes:
+        recorded: The record, by topic. None if the publisher has no relay, so that it uses all partitions.
+        changed: For each topic that differs from its record, its number of partitions, and whether it is new. The
+            publisher withholds the topic's messages until the relay has recorded that.
+    """
+
+    recorded: Mapping[str, PartitionCount] | None = None
+    changed: dict[str, tuple[int, bool]] = field(default_factory=dict)
+
+
+class PartitionCounter(Protocol):
+    """A publisher that can ask its broker how many partitions a topic has."""
+
+    def count_partitions(self, topic: str) -> int: ...

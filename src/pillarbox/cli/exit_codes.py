@@ -41,6 +41,7 @@ _EXIT_CODE_BY_ERROR: Final[dict[type[errors.PillarboxError], ExitCode]] = {
     errors.TablesMissingError: ExitCode.TABLES,
     errors.SchemaMismatchError: ExitCode.TABLES,
     errors.AccessDeniedError: ExitCode.REFUSED,
+    errors.CopiedDatabaseError: ExitCode.CONFIG,
     errors.UnorderedIdsError: ExitCode.CONFIG,
     errors.LogMisconfiguredError: ExitCode.CONFIG,
     errors.PublisherMismatchError: ExitCode.CONFIG,

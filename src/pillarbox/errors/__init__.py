@@ -44,6 +44,7 @@ __all__ = [
     "BrokerUnavailableError",
     "ConfigError",
     "ConsumerError",
+    "CopiedDatabaseError",
     "DatabaseBusyError",
     "DatabaseError",
     "DatabaseUnavailableError",

@@ -20,7 +20,7 @@ class FailureNotFoundError(OperationError, code="PB-050"):
 
 
 class UnsafeRepairError(OperationError, code="PB-136"):
-    """`pillarbox reprocess` or `requeue` has changed nothing, because events would be missing or out of order."""
+    """A command such as `pillarbox reprocess` has changed nothing, because events would be missing or out of order."""
 
     fix = "Follow the advice in the message, and repeat the command. See `pillarbox runbook reprocess`."
 

@@ -60,6 +60,15 @@ class AccessDeniedError(DatabaseError, BrokerError, code="PB-008"):
     fix = "Check the user name, password and privileges for the URL in the message."
 
 
+class CopiedDatabaseError(DatabaseError, code="PB-154"):
+    """The database has a new address and a new identity, so relays and consumers wait: it may be a copy."""
+
+    fix = (
+        "On a test system, run `pillarbox discard-unfinished --reason TEXT --confirm DATABASE`. After a move or a"
+        " failover, stop the old database, and run `pillarbox accept-database --reason TEXT`."
+    )
+
+
 class UnorderedIdsError(DatabaseError, code="PB-156"):
     """The database allocates event row IDs in blocks, so events would be published out of order."""
 

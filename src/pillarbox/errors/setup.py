@@ -65,7 +65,7 @@ class DuplicateRelayIdError(SetupError, code="PB-034"):
 
 
 class BrokerMismatchError(SetupError, code="PB-155"):
-    """The relay is configured for a different broker than the one that the outbox publishes to."""
+    """A relay has another broker than the one that the outbox publishes to, or a test system has production's."""
 
     fix = (
         "Correct the relay's broker URL. To move the outbox to this broker deliberately, run `pillarbox switch-broker"

@@ -4,9 +4,8 @@ from collections.abc import Callable
 from contextlib import closing
 
 import pytest
-from confluent_kafka import Consumer, TopicPartition
+from confluent_kafka import Consumer, Producer, TopicPartition
 
-from pillarbox.brokers.partitioning import partition_of_key
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.events.destination import Topic
 from pillarbox_lab.brokers import open_publisher
@@ -49,8 +48,22 @@ def test_key_goes_to_the_same_partition_as_in_the_java_client(kafka_url: str, ma
     assert {
         outgoing.key: getattr(outcome, "partition", None) for outgoing, outcome in zip(batch, outcomes, strict=True)
     } == expected
-    # Producer priming relies on this function.
-    assert {key: partition_of_key(key, PARTITIONS) for key in KEYS} == expected
+
+
+@pytest.mark.parametrize("partitioner", ["murmur2_random", "consistent_random", "fnv1a"])
+def test_key_goes_to_the_partition_that_the_clients_partitioner_chooses(
+    kafka_url: str, make_topic: Callable[..., str], partitioner: str
+) -> None:
+    name, keys = make_topic(PARTITIONS), KEYS[1:100]  # consistent_random puts an empty key anywhere.
+    producer = Producer({"bootstrap.servers": bootstrap_of(kafka_url), "partitioner": partitioner})
+    for key in keys:
+        producer.produce(name, b"", key)
+    assert producer.flush(60) == 0
+    expected = partitions_by_key(kafka_url, name)
+
+    with closing(open_publisher(f"{kafka_url}?partitioner={partitioner}", timeout=30)) as publisher:
+        outcomes = publisher.publish([message(Topic(name), key=key) for key in keys])
+    assert [getattr(outcome, "partition", None) for outcome in outcomes] == [expected[key] for key in keys]
 
 
 def partitions_by_key(url: str, topic: str) -> dict[str, int]:

@@ -268,6 +268,7 @@ class Scenario:
             self._run_command("doctor --only task-brokers", PILLARBOX_TASKS="shop_tasks:app")
             self._run_command("reconcile --since 30m --grace 0 --consumer worker=bill", exit_code=1)
             self._run_command("switch-broker --reason test", PILLARBOX_TASKS="shop_tasks:moved")
+            self._run_command("accept-database --reason test")
 
         engine = create_own_engine(self._url)
         with engine.connect() as connection:  # The doctor needs this count only with RabbitMQ.

@@ -181,7 +181,7 @@ def test_failures_injected_in_memory_stop_their_key() -> None:
 
 def test_confirm_primes_a_partition_for_a_limited_time() -> None:
     now = [1_000.0]
-    primed = PrimedPartitions(uses_murmur2=True, monotonic=lambda: now[0])
+    primed = PrimedPartitions(monotonic=lambda: now[0])
     primed.mark("t", 3)
     now[0] += PRIMED_SECONDS - 1
     primed.mark("t", 4)
@@ -190,9 +190,3 @@ def test_confirm_primes_a_partition_for_a_limited_time() -> None:
     assert primed.partitions("t") == {4}
     primed.clear()
     assert primed.partitions("t") == set()
-
-
-def test_partition_of_a_key_is_known_only_for_the_murmur2_partitioner() -> None:
-    assert PrimedPartitions(uses_murmur2=True).partition_of("order-7", 6) in range(6)
-    assert PrimedPartitions(uses_murmur2=True).partition_of("order-7", 0) is None
-    assert PrimedPartitions(uses_murmur2=False).partition_of("order-7", 6) is None

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final, Literal
 
-from pillarbox.db.dialects import Dialect
+from pillarbox.db.dialects import POSTGRES, Dialect
 from pillarbox.errors import ConfigError
 
 Part = Literal["outbox", "inbox"]
@@ -18,6 +18,24 @@ REVISION_TABLES: Final[Mapping[Part, str]] = {"outbox": "pillarbox_revision", "i
 """The tables that have one row for each applied revision."""
 
 FOLDER: Final = Path(__file__).parent / "sql"
+
+SELECT_PUBLIC_GRANTS: Final = """SELECT DISTINCT
+      CAST(CAST(c.oid AS regclass) AS text) AS name, rolname AS grantee
+    FROM pg_class c, aclexplode(relacl) AS acl, pg_roles r
+    WHERE starts_with(relname, 'pillarbox_') AND r.oid = acl.grantee AND rolname IN ('anon', 'authenticated')"""
+"""A PostgreSQL query for the tables and sequences that Supabase's default privileges open to its API's users."""
+
+_REVOKE_PUBLIC_GRANTS: Final = f"""DO $$
+DECLARE
+  granted record;
+BEGIN
+  FOR granted IN
+    {SELECT_PUBLIC_GRANTS}
+      AND relnamespace = to_regnamespace(quote_ident(current_schema())) AND pg_has_role(relowner, 'USAGE')
+  LOOP
+    EXECUTE 'REVOKE ALL ON ' || granted.name || ' FROM ' || granted.grantee || ' CASCADE';
+  END LOOP;
+END $$"""
 
 
 def latest_revision() -> int:
@@ -75,7 +93,12 @@ def list_statements(dialect: Dialect, part: Part, since: int, revision: int, *, 
             statements += read_script(dialect, f"{part}_earlier", number)
         statements += read_script(dialect, part, number)
         statements.append(_record_revision(REVISION_TABLES[part], number))
-    return statements
+    return add_revocation(dialect, statements)
+
+
+def add_revocation(dialect: Dialect, statements: list[str]) -> list[str]:
+    """Make a migration end by closing Pillarbox's tables in the current schema to Supabase's public roles."""
+    return [*statements, _REVOKE_PUBLIC_GRANTS] if statements and dialect is POSTGRES else statements
 
 
 def _record_revision(table: str, revision: int) -> str:

@@ -13,6 +13,10 @@ from sqlalchemy import Connection, text
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.migrations.install import install
 from pillarbox.db.migrations.offline import DIALECTS, ddl
+from pillarbox.db.migrations.revision import read_revision
+from pillarbox.db.migrations.scripts import PARTS, latest_revision
+from pillarbox.db.naming import PLAIN
+from pillarbox.db.sql.home import forget_home, read_home
 from pillarbox.frameworks.django.transactions import atomic_engine, borrow_connection
 
 
@@ -53,6 +57,17 @@ def install_tables(alias: str, revision: int | None = None) -> None:
     borrowed = atomic_engine(alias).begin() if use_atomic else borrow_connection(alias)
     with borrowed as connection, _use_relay_search_path(connection):
         install(connection, revision=revision)
+
+
+def forget_location(alias: str) -> None:
+    """Delete the record by which relays and consumers would recognize a copy of this database."""
+    if connections[alias].vendor not in ("postgresql", "mysql"):
+        return
+
+    with atomic_engine(alias).begin() as connection, _use_relay_search_path(connection):
+        for part in PARTS:
+            if read_revision(connection, part, PLAIN) >= latest_revision() and read_home(connection, part).identity:
+                forget_home(connection, part)
 
 
 @contextmanager

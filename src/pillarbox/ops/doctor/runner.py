@@ -73,6 +73,7 @@ CHECKS: Final = (
     database.auto_increment,
     database.clocks,
     database.privileges,
+    database.public_roles,
     consumers.parked_events,
     brokers.database_broker,
     brokers.redis_settings,

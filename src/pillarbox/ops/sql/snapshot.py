@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final, NamedTuple
 
+from pillarbox.brokers.partitioning import PartitionCount
 from pillarbox.core.inbox.sql.gaps import OpenGaps
 from pillarbox.core.retention.consumer_delays import Delay
 from pillarbox.db.migrations.revision import OutdatedTables
@@ -215,6 +216,8 @@ class Facts:
         urls: The URL or placeholder for each database in a suggested command, by the database's name.
         read_only: The names of the consumers' read-only databases. They are asked only if heartbeats are late.
         outdated_tables: The outbox and the inboxes that are older than this release.
+        copies: For each database that relays or consumers refuse as a copy, the reason.
+        partition_counts: How many partitions of each Kafka topic get keys.
         read_errors: The error for each part that could not be read. Those parts have their default values here.
         unread_inboxes: The names of the databases whose consumers or failures could not be read.
         has_failed_inbox: Whether one of those should be readable. The relay's user is not expected to read the inbox.
@@ -262,6 +265,8 @@ class Facts:
     urls: Mapping[str, str] = field(default_factory=dict)
     read_only: Sequence[str] = ()
     outdated_tables: Sequence[OutdatedTables] = ()
+    copies: Mapping[str, str] = field(default_factory=dict)
+    partition_counts: Mapping[str, PartitionCount] = field(default_factory=dict)
     read_errors: Mapping[str, PillarboxError] = field(default_factory=dict)
     unread_inboxes: Sequence[str] = ()
     has_failed_inbox: bool = False

@@ -6,6 +6,7 @@ from typing import Final, Literal, NamedTuple
 from pillarbox.errors import (
     AccessDeniedError,
     BrokerUnavailableError,
+    CopiedDatabaseError,
     DatabaseUnavailableError,
     SchemaMismatchError,
     TablesMissingError,
@@ -13,7 +14,13 @@ from pillarbox.errors import (
 )
 
 HealthCause = Literal[
-    "access-denied", "database-unavailable", "broker-unavailable", "wrong-broker", "tables-missing", "tables-outdated"
+    "access-denied",
+    "database-unavailable",
+    "broker-unavailable",
+    "wrong-broker",
+    "tables-missing",
+    "tables-outdated",
+    "copied-database",
 ]
 
 _CAUSES_BY_ERROR: Final[dict[type[Exception], HealthCause]] = {
@@ -23,6 +30,7 @@ _CAUSES_BY_ERROR: Final[dict[type[Exception], HealthCause]] = {
     BrokerUnavailableError: "broker-unavailable",
     TablesMissingError: "tables-missing",
     SchemaMismatchError: "tables-outdated",
+    CopiedDatabaseError: "copied-database",
 }
 
 
@@ -37,8 +45,8 @@ class Health(NamedTuple):
         errors: The messages of the current errors, such as those from the database and the broker. They can quote a
             payload or an ordering key, so do not serve them without a login.
         cause: The cause of an outage: `"access-denied"`, `"database-unavailable"`, `"broker-unavailable"`,
-            `"wrong-broker"`, `"tables-missing"` or `"tables-outdated"`. Anyone may see it. None if there is no outage,
-            or if it has another cause.
+            `"wrong-broker"`, `"tables-missing"`, `"tables-outdated"` or `"copied-database"`. Anyone may see it.
+            None if there is no outage, or if it has another cause.
 
     Example:
         health = consumer.health()

@@ -108,7 +108,7 @@ def test_idle_relay_drops_a_partition_whose_lease_its_heartbeat_cannot_renew() -
 
 
 def test_relay_with_the_wrong_broker_acquires_no_partition(scripted: ScriptedRelay) -> None:
-    registry = Mock(BrokerRegistry)
+    registry = Mock(BrokerRegistry, has_changed_topics=lambda: False)
     registry.check.side_effect = BrokerMismatchError("The outbox publishes to another broker.")
 
     scripted.run(iter([1, 1]), broker_registry=registry)
@@ -130,7 +130,7 @@ def test_task_behind_an_event_is_sent_while_the_broker_for_events_is_unavailable
 
 
 def test_relay_checks_its_broker_between_acquiring_a_partition_and_reading_it(scripted: ScriptedRelay) -> None:
-    registry = Mock(BrokerRegistry)
+    registry = Mock(BrokerRegistry, has_changed_topics=lambda: False)
     registry.check.side_effect = [frozenset(), BrokerMismatchError("The outbox was switched to another broker.")]
     scripted.add_to_partitions(0)
 

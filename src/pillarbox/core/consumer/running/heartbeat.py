@@ -34,6 +34,7 @@ from pillarbox.core.inbox.sql.own_schema import find_inbox_table
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.connections.sharing import Registry, SharedPool, database_key, shared_pool
 from pillarbox.db.schema import sanitize_error
+from pillarbox.db.sql.home import record_home
 from pillarbox.errors import (
     DatabaseBusyError,
     InvalidConsumerError,
@@ -49,6 +50,7 @@ _log = get_logger("pillarbox.consumer")
 
 _SAMPLE_SECONDS: Final = 1.0
 _WAIT_SECONDS: Final = 2.0  # how long the first and the last heartbeat may delay the consumer
+_HOME_SECONDS: Final = 60.0  # how soon the new identity is recorded after a failover behind the same address
 
 T = TypeVar("T")
 
@@ -288,6 +290,7 @@ class _Sender:
         self._is_closed = False
         self._report_at = 0.0
         self._watch_at = 0.0
+        self._record_home_at = time.monotonic() + _HOME_SECONDS
         self._thread = create_thread(target=self._run, name="pillarbox-consumer-heartbeat", daemon=True)
         self._thread.start()
 
@@ -351,6 +354,10 @@ class _Sender:
 
                 for name, instance, report in rows:
                     self._run_sql(partial(heartbeats.write, consumer=name, instance=instance, report=report))
+
+            if now >= self._record_home_at:
+                self._record_home_at = now + _HOME_SECONDS
+                self._run_sql(partial(record_home, part="inbox"))
 
             for entry in entries:
                 entry.has_warned = False

@@ -316,6 +316,28 @@ def end_leases(connection: Connection, owner: str) -> None:
     connection.execute(text(sql), {"owner": owner})
 
 
+def lock_owners(connection: Connection) -> Sequence[str]:
+    """Lock all partitions, and return their owners."""
+    sql = f"SELECT owner FROM pillarbox_partition ORDER BY partition_no{dialect_of(connection).for_update()}"
+    return connection.scalars(text(sql)).all()
+
+
+def end_all(connection: Connection) -> None:
+    """End all leases. Relays can then settle nothing until they have acquired partitions and checked their broker."""
+    lock_owners(connection)
+    connection.execute(text(f"UPDATE pillarbox_partition SET {NO_OWNER}, in_flight_max_id = 0"))
+
+
+def take_all(connection: Connection, owner: str, seconds: int) -> None:
+    """Take all leases from the relays, which pauses them until `end_leases` or the expiry."""
+    lock_owners(connection)
+    sql = (
+        f"UPDATE pillarbox_partition SET owner = :owner, leased_until = {clock.after(connection, str(seconds))},"
+        " lease_ms = :lease_ms, in_flight_max_id = 0"
+    )
+    connection.execute(text(sql), {"owner": owner, "lease_ms": seconds * 1_000})
+
+
 def _lease_parameters(lease: Lease, owner: str) -> dict[str, Any]:
     return {**lease._asdict(), "owner": owner}
 

@@ -18,7 +18,7 @@ from sqlalchemy import Connection, select, text
 from pillarbox.db import clock
 from pillarbox.db.dialects import dialect_of, with_index
 from pillarbox.db.inspection import has_table
-from pillarbox.db.migrations.scripts import read_script
+from pillarbox.db.migrations.scripts import add_revocation, read_script
 from pillarbox.db.migrations.search_path import choose_schema, use_schema
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import archive_metadata, outbox_archive, outbox_event, outbox_parked, outbox_receipt
@@ -129,8 +129,9 @@ def create_archive(connection: Connection) -> None:
     if all(has_table(connection, table) for table in archive_metadata.tables):
         return
 
+    dialect = dialect_of(connection)
     with use_schema(connection, choose_schema(connection, "outbox")):
-        for statement in read_script(dialect_of(connection), "archive", revision=1):
+        for statement in add_revocation(dialect, read_script(dialect, "archive", revision=1)):
             connection.exec_driver_sql(statement)
 
 

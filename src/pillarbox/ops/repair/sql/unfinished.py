@@ -22,7 +22,9 @@ from pillarbox.db.schema import inbox_parked, outbox_broker_message, outbox_brok
 from pillarbox.db.sql import audit_log, events
 from pillarbox.db.sql.deliveries import DeliveryState, read_deliveries
 from pillarbox.db.sql.event_rows import read_partition_count
+from pillarbox.db.sql.home import describe_copy
 from pillarbox.errors import ConfigError
+from pillarbox.ops.repair.sql import copies
 from pillarbox.ops.sql.consumer_health import is_running
 from pillarbox.ops.sql.facts import read_relays
 
@@ -81,6 +83,7 @@ def discard_unfinished(transactions: Transactions, *, by: str, reason: str) -> U
     while count := transactions.write(partial(_discard_parked, action=action)):
         parked += count
 
+    transactions.write(copies.accept_test_copy)  # This comes last, because waiting relays and consumers now start.
     return UnfinishedWork(unsent=deliveries, messages=messages, parked=parked)
 
 
@@ -88,7 +91,12 @@ def _refuse_if_in_use(connection: Connection) -> None:
     now = clock.read(connection)
     relays = [] if is_inbox_only(connection) else read_relays(connection)
     users = [f"relay {relay.relay_id}" for relay in relays if relay.alive_until > now]
-    users += [f"consumer {beat.consumer} ({beat.instance})" for beat in heartbeats.read(connection) if is_running(beat)]
+
+    is_copy = "inbox" in copies.list_parts(connection) and describe_copy(connection, "inbox")
+    for beat in filter(is_running, heartbeats.read(connection)):
+        if beat.report.has_connected or not is_copy:  # On a copy, new processes wait for this command.
+            users.append(f"consumer {beat.consumer} ({beat.instance})")
+
     if users:
         raise ConfigError(
             f"The {users[0]} is using this database, so it may not be a copy. Nothing was discarded.",

@@ -47,6 +47,27 @@ def diagnose_database_error(error: Exception | str) -> Finding:
     )
 
 
+def check_copies(facts: Facts) -> Iterator[Finding]:
+    """Report each database that relays and consumers refuse, because it may be a copy."""
+    for database, reason in facts.copies.items():
+        option = "" if database == facts.database else f" --database {shell_quote(facts.urls.get(database, database))}"
+        yield Finding(
+            cause="copied-database",
+            severity="critical",
+            title=gettext("The database may be a copy"),
+            advice=gettext(
+                "Relays and consumers wait. On a test system, run the first command."
+                " After a move or a failover, stop the old database, and run the second."
+            ),
+            commands=[
+                f"pillarbox discard-unfinished --reason TEXT --confirm DATABASE{option}",
+                f"pillarbox accept-database --reason TEXT{option}",
+            ],
+            evidence=[reason],
+            subject=database,
+        )
+
+
 def check_revisions(facts: Facts) -> Iterator[Finding]:
     """Report the tables that this release's relays and consumers refuse until they are migrated."""
     if not facts.outdated_tables:

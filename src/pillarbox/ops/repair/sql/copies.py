@@ -1,0 +1,41 @@
+"""Tell relays and consumers what a database with a new address and identity is: the original, or a test system's."""
+
+from __future__ import annotations
+
+from sqlalchemy import Connection
+
+from pillarbox.core.relay.sql.broker_registry import forget_brokers
+from pillarbox.db.inspection import has_table, is_inbox_only
+from pillarbox.db.migrations.revision import refuse_outdated_tables
+from pillarbox.db.migrations.scripts import Part
+from pillarbox.db.schema import inbox_pruning
+from pillarbox.db.sql import audit_log, home
+
+
+def accept_original(connection: Connection, *, by: str, reason: str) -> None:
+    """Let relays and consumers continue the unfinished work in this database, with the same brokers."""
+    for part in list_parts(connection):
+        home.move_home(connection, part)
+
+    entry = audit_log.OpenAuditEntry("accept-database", "", by, reason)
+    entry.insert(connection, audit_log.choose_table(connection))
+
+
+def accept_test_copy(connection: Connection) -> None:
+    """If the database is a copy, let relays and consumers use it with any broker except the original's."""
+    for part in list_parts(connection):
+        if home.describe_copy(connection, part):
+            original = home.read_home(connection, part)
+            brokers = forget_brokers(connection) if part == "outbox" else original.brokers
+            home.move_home(connection, part, refused_brokers={*original.refused_brokers, *brokers})
+
+
+def list_parts(connection: Connection) -> list[Part]:
+    """Return the installed parts. Raise SchemaMismatchError (PB-007) if one needs a migration."""
+    parts: list[Part] = [] if is_inbox_only(connection) else ["outbox"]
+    if has_table(connection, inbox_pruning.name):
+        parts.append("inbox")
+
+    for part in parts:
+        refuse_outdated_tables(connection, part)
+    return parts
