@@ -50,17 +50,16 @@ class RowEvents:
 
     def build(self, key: str, row: Any) -> Change | None:
         """Return the row's event, or None if its declared key is empty."""
-        attribute = self._declaration.key
-        value = key if attribute is None else self._publication.read(row, attrgetter(attribute))
+        attribute, to_event, read = self._declaration.key, self._declaration.to_event, self._publication.read
+        if attribute is None:
+            event = self._to_event(key, read(row, to_event, False))
+            return Change(key, event, Entry(self._hash_contents(event), ""))
+
+        value = read(row, attrgetter(attribute))
         if value in (None, ""):
             return None
 
-        returned = self._publication.read(row, self._declaration.to_event, False)
-        if attribute is None:
-            event = self._to_event(key, returned)
-            return Change(key, event, Entry(self._hash_contents(event), ""))
-
-        events = returned, self._publication.read(row, self._declaration.to_event, True)
+        events = read(row, to_event, False), read(row, to_event, True)
         if attribute not in self._publication.key_attributes or isinstance(value, str):  # Text can change its case.
             return self._build_with_public_id(key, value, *events)
 

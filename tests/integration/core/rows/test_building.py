@@ -387,6 +387,18 @@ def test_a_primary_key_that_would_share_an_entry_of_the_ledger_fails(database_ur
     engine.dispose()
 
 
+@on_databases("sqlite")
+def test_an_empty_primary_key_is_published_under_the_default_ordering_key(database_url: str) -> None:
+    engine, box, item_class = declare(database_url, String(20))
+    box.publish(item_class, lambda _, deleted: Event({}, type="deleted" if deleted else "changed"), name="plain")
+    item_class.metadata.create_all(engine)
+    recorder = OutboxRecorder()
+    with recorder.listening(), engine.begin() as connection:
+        connection.execute(text("INSERT INTO items VALUES ('', 'A-1')"))
+    assert recorder.one("changed").key == "plain:"
+    engine.dispose()
+
+
 class Shifted(TypeDecorator):
     impl = Integer
     cache_ok = True

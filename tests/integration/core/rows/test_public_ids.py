@@ -313,3 +313,10 @@ def test_a_row_that_is_deleted_before_its_deletion_is_stored_waits_for_the_earli
     items.declare(**earlier)
     items.check()
     assert ("items:1", "item.deleted", 1) in items.events()
+
+
+@on_databases("sqlite")
+def test_a_row_is_hidden_before_a_row_of_the_same_batch_takes_its_id(create_items: Callable) -> None:
+    items = create_items()
+    items.execute("INSERT INTO items VALUES (3, 'A', 3)", "UPDATE items SET stock = -1 WHERE id = 1")
+    items.assert_exact()
