@@ -240,6 +240,11 @@ def test_a_failover_needs_a_step_only_at_a_new_address(inline: Inline, monkeypat
         replica = Shop(failover.replica, "database")
         with relay_for(shop.database, "database").running(), create_mailer(shop.database, "database", emails).start(60):
             wait_until(lambda: len(emails) == 20 and not shop.rows("SELECT 1 FROM pillarbox_ready"))
+            written = run_sql(primary.url, "SELECT pg_current_wal_lsn()")[0]
+            standby = make_url(failover.replica).set(database="postgres").render_as_string(hide_password=False)
+            wait_until(lambda: run_sql(standby, f"SELECT pg_last_wal_replay_lsn() >= '{written}'")[0], interval=0.1)
+            assert not list_copy_findings(inline, replica.database)
+
             failover.stop_replication()
             assert_is_refused(replica)
 

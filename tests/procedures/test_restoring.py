@@ -2,6 +2,8 @@
 
 from copy import deepcopy
 
+import pytest
+
 from tests.support.docs.broker_tools import rewind_group
 from tests.support.docs.procedures import Page
 from tests.support.docs.workload import COMMON, RARE, Service, Workload, runs_on
@@ -144,6 +146,23 @@ def test_the_events_that_a_restored_broker_lacks_are_published_again(workload: W
     workload.finish()
     workload.assert_applied_once()
     assert "broker-changed" not in workload.run("status").out
+
+
+@pytest.mark.parametrize("runbook", ["restore", "failover"])
+@runs_on("database")
+def test_a_database_at_a_new_address_finishes_its_events(workload: Workload, runbook: str) -> None:
+    workload.start()
+    new = workload.create_database()
+    new.restore(workload.outbox.back_up())
+    workload.outbox = workload.inbox = new
+
+    page = Page(runbook, workload)
+    page.says("If the database has a new address")
+    page.run("accept-database")
+
+    workload.finish()
+    workload.assert_applied_once_in_order()
+    page.run("reconcile")
 
 
 @runs_on("database", "kafka")
