@@ -134,6 +134,7 @@ OMITTED_COMMANDS = {
     "dashboard": "the scenario opens its pages without a server",
     "metrics": "the scenario refreshes them without a server",
     "debezium": "needs Kafka Connect",
+    "use-partitions": "needs Kafka, and uses only small tables",
     "discard-unfinished": "runs once, on a copy of a database",
     "move-handlers": "runs once, and must copy all records of a stopped consumer",
 }
