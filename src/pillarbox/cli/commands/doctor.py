@@ -92,7 +92,7 @@ def doctor(
     )
 
     outboxes = context.settings_by_outbox()
-    reports = map_outboxes(outboxes, lambda config: examine(config, options))
+    reports = map_outboxes(outboxes, lambda config: examine(config, options, builders=context.create_builders(config)))
 
     show_all = show_all or bool(only)
     results = map_results(reports, lambda report: _to_result(report, show_all))

@@ -131,7 +131,6 @@ def unpublish(
     as they are.
     """
     from pillarbox.core.rows.installation import remove_publication
-    from pillarbox.db.connections.transactions import Transactions
     from pillarbox.db.migrations.install import MIGRATION_TIMEOUTS
     from pillarbox.db.naming import naming_of
     from pillarbox.wiring.databases import open_checked_engine
@@ -150,7 +149,7 @@ def unpublish(
             return Result({"name": name}, lambda: "This database has only an inbox.", ExitCode.FAILED, empty=True)
 
         with open_checked_engine(config, timeouts=MIGRATION_TIMEOUTS) as engine:
-            count = remove_publication(Transactions(engine, tries=1), naming_of(engine), name)
+            count = remove_publication(engine.begin, naming_of(engine), name)
 
         if count is None:
             return Result({"name": name}, None, ExitCode.FAILED, f"There is no publication named {name!r}.", empty=True)

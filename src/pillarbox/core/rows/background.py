@@ -10,19 +10,20 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
-from pillarbox.core.rows.builder import Builder
+from pillarbox.core.rows.builder import LOCKED_PAUSE_SECONDS, Builder
+from pillarbox.core.rows.gaps import GapDetector
 from pillarbox.core.rows.installation import require_triggers
 from pillarbox.core.rows.sql.tables import first_priority_sql
-from pillarbox.db import triggers
 from pillarbox.db.connections import listener
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.markers import Priority
+from pillarbox.db.migrations.triggers.postgres import CAN_NOTIFY_SQL, CHANNEL_SQL
 from pillarbox.db.outages import OutageTracker
 from pillarbox.db.raw_sql import execute
-from pillarbox.errors import TriggersMissingError
+from pillarbox.errors import MigrationLockedError, TriggersMissingError
 from pillarbox.support.process.background_work import create_thread
 from pillarbox.support.process.cpu_budget import UNLIMITED, CpuBudget
 from pillarbox.support.text.logs import get_logger
@@ -48,11 +49,12 @@ class _Schedule:
 
     builder: Builder
     outage: OutageTracker
+    gaps: GapDetector
     is_ours: bool = False
     claim_at: float = 0.0
     verify_at: float = 0.0
-    background_at: float = 0.0
     retry_at: float = 0.0
+    turns: list[Priority] = field(default_factory=lambda: [each for each in Priority if each is not Priority.LIVE])
 
 
 class BackgroundBuilder:
@@ -65,10 +67,12 @@ class BackgroundBuilder:
     """
 
     def __init__(self, builders: Sequence[Builder], relay_id: str, database: Database) -> None:
-        self._schedules = [
-            _Schedule(builder, OutageTracker(log, f"the publication {builder.name}", "its tables", time.monotonic))
-            for builder in builders
-        ]
+        self._schedules = []  # In the order in which they get a background batch.
+        for builder in builders:
+            outage = OutageTracker(log, f"the publication {builder.name}", "its tables", time.monotonic)
+            self._schedules.append(_Schedule(builder, outage, GapDetector(builder.publication)))
+
+        self._background_at = 0.0
         self._rows = builders[0].database
         self._relay_id = relay_id
         self._database = database
@@ -113,7 +117,7 @@ class BackgroundBuilder:
         while not stopping.is_set():
             self._claim_due(is_leader())
             if self._list_ours():
-                channel = self._rows.naming(triggers.CHANNEL_SQL)
+                channel = self._rows.naming(CHANNEL_SQL)
                 with listener.subscribe(self._database, channel, lambda _: self._woken.set()) as subscription:
                     self._build_while_ours(is_leader, budget, stopping, subscription)
             else:
@@ -136,7 +140,7 @@ class BackgroundBuilder:
                 active_at = time.monotonic()
 
             with budget.charging():
-                due_at = min(map(self._step, self._find_busy()), default=math.inf)
+                due_at = self._step()
             budget.pause()
 
             now = time.monotonic()
@@ -149,16 +153,18 @@ class BackgroundBuilder:
     def _list_ours(self) -> list[_Schedule]:
         return [schedule for schedule in self._schedules if schedule.is_ours]
 
-    def _find_busy(self) -> list[_Schedule]:
-        """Return the publications that have markers. An idle relay runs only this statement."""
+    def _find_busy(self) -> dict[_Schedule, int]:
+        """Return the first priority of each publication that has markers. An idle relay runs only this query."""
         ours = self._list_ours()
-        first_priorities = [first_priority_sql(schedule.builder.name) for schedule in ours]
-        with self._reporting_errors(*ours), self._rows.connect() as connection:
-            can_notify = triggers.CAN_NOTIFY_SQL if connection.dialect.name == "postgresql" else "0"
-            sql = f"SELECT {can_notify}, {', '.join(first_priorities)}"
+        firsts = [
+            f"{Priority.LIVE:d}" if each.builder.has_backlog else first_priority_sql(each.builder.name) for each in ours
+        ]
+        with self._reporting_errors(*ours), self._rows.begin("read") as connection:
+            can_notify = CAN_NOTIFY_SQL if connection.dialect.name == "postgresql" else "0"
+            sql = f"SELECT {can_notify}, {', '.join(firsts)}"
             self._can_notify, *priorities = execute(connection, self._rows.naming(sql)).one()
-            return [schedule for schedule, priority in zip(ours, priorities, strict=True) if priority is not None]
-        return []
+            return {schedule: first for schedule, first in zip(ours, priorities, strict=True) if first is not None}
+        return {}
 
     def _claim_due(self, is_leader: bool) -> None:
         has_become_leader = is_leader and not self._was_leader
@@ -169,42 +175,60 @@ class BackgroundBuilder:
                     self._claim(schedule, is_leader)
                     schedule.outage.record_success()
 
-    def _step(self, schedule: _Schedule) -> float:
-        """Build a live batch and a background batch. Return when more work is due, or 0 after a live batch."""
-        builder = schedule.builder
+    def _step(self) -> float:
+        """Build each publication's live batch, and one background batch. Return when more is due, or 0 for at once."""
+        busy = self._find_busy()
+        due_at = math.inf
+        for schedule, first in busy.items():
+            if first == Priority.LIVE:
+                is_locked = self._build(schedule, Priority.LIVE) is None
+                due_at = min(due_at, time.monotonic() + LOCKED_PAUSE_SECONDS if is_locked else 0.0)
+
+        if busy and time.monotonic() >= self._background_at:
+            started_at = time.monotonic()
+            if not any(self._build_background(schedule) for schedule in busy if schedule.is_ours):
+                return due_at
+
+            now = time.monotonic()
+            self._background_at = now + PAUSE_FACTOR * (now - started_at)
+
+        return min(due_at, self._background_at) if busy else due_at
+
+    def _build_background(self, schedule: _Schedule) -> bool:
+        """Build a batch of the priority whose turn it is. Return False if none is due, or if its tables are locked."""
+        waiting = set()
         with self._reporting_errors(schedule):
-            priorities = builder.find_priorities()
-            if Priority.LIVE in priorities:
-                builder.build(Priority.LIVE)
+            waiting = schedule.builder.find_priorities(schedule.turns)
+        if time.monotonic() < schedule.retry_at:
+            waiting.discard(Priority.FAILED)
+        if not waiting:
+            return False
 
-            if Priority.FAILED in priorities and time.monotonic() >= schedule.retry_at:
-                schedule.retry_at = self._build_and_pause(builder, Priority.FAILED)
+        priority = min(waiting, key=schedule.turns.index)
+        schedule.turns.sort(key=lambda each: each is priority)
+        self._schedules.sort(key=lambda each: each is schedule)
 
-            background = min(priorities - {Priority.LIVE, Priority.FAILED}, default=None)
-            if background is not None and time.monotonic() >= schedule.background_at:
-                schedule.background_at = self._build_and_pause(builder, background)
+        has_built = self._build(schedule, priority)
+        if priority is Priority.FAILED and not has_built:
+            schedule.retry_at = time.monotonic() + _RETRY_SECONDS
+        return has_built is not None
 
-            if Priority.LIVE in priorities:
-                return 0.0
-            if background is not None:
-                return schedule.background_at
-
-        return math.inf
-
-    def _build_and_pause(self, builder: Builder, priority: Priority) -> float:
-        """Build a batch, and return when the next one may start."""
-        started_at = time.monotonic()
-        has_failed_again = not builder.build(priority) and priority is Priority.FAILED
-        now = time.monotonic()
-        return now + (_RETRY_SECONDS if has_failed_again else PAUSE_FACTOR * (now - started_at))
+    def _build(self, schedule: _Schedule, priority: Priority) -> bool | None:
+        """Return the result of `Builder.build`, or None after an error."""
+        with self._reporting_errors(schedule):
+            try:
+                return schedule.builder.build(priority)
+            except MigrationLockedError as error:  # `status` reports changes that wait for long.
+                log.debug("%s: %s", schedule.builder.name, error.message)
+        return None
 
     def _claim(self, schedule: _Schedule, is_leader: bool) -> None:
-        """Record this relay as the builder, unless another one is working. Request the periodic check if it is due."""
+        """Record this relay as the builder, unless another one is working. Request a check if one is due."""
         builder = schedule.builder
-        refusal = None
+        refusal = state = None
         if time.monotonic() >= schedule.verify_at:
             try:
-                require_triggers(builder)
+                state = require_triggers(builder)
                 schedule.verify_at = time.monotonic() + _VERIFY_SECONDS
             except TriggersMissingError as error:
                 refusal = error
@@ -213,12 +237,17 @@ class BackgroundBuilder:
         with builder.lock() as tables:
             owner, problem, seen_age, checked_age = tables.read_claim()
             is_free = owner in (None, self._relay_id) or bool(problem) or abs(seen_age) > _TAKEOVER_SECONDS
+            if problem and refusal is None:  # On MySQL, this relay may not see when the triggers were created.
+                tables.request_check()
+
             schedule.is_ours = refusal is None and (is_free or is_leader)
             if is_free or schedule.is_ours:
                 tables.claim(self._relay_id, refusal.message if refusal else None)
+            if schedule.is_ours and state is not None:
+                schedule.gaps.examine(tables, state)
 
             is_due = interval is not None and (checked_age is None or abs(checked_age) >= interval)
-            if schedule.is_ours and is_due and not tables.find_priorities() & {Priority.CHECK, Priority.REQUEST}:
+            if schedule.is_ours and is_due and not tables.find_priorities([Priority.CHECK, Priority.REQUEST]):
                 tables.request_check()
 
         schedule.claim_at = time.monotonic() + (_RENEW_SECONDS if schedule.is_ours else _TAKEOVER_SECONDS)

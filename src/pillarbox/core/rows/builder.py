@@ -8,6 +8,7 @@ marker, and an old value never overtakes a newer one. Leases only keep relays fr
 from __future__ import annotations
 
 import json
+import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -17,13 +18,14 @@ from typing import Any, Final, NamedTuple, TypeVar
 from sqlalchemy import Connection
 
 from pillarbox.core.rows.ledger import Differences, Ledger
-from pillarbox.core.rows.publication import Path, Publication, RowDatabase
+from pillarbox.core.rows.publication import Publication, RowDatabase
 from pillarbox.core.rows.sql.tables import Tables
-from pillarbox.db.dialects import POSTGRES, dialect_of, quote_name
+from pillarbox.core.rows.sql.transactions import lock_tables
+from pillarbox.db.dialects import quote_name
 from pillarbox.db.markers import FORCED_ROW, ROW, Priority
-from pillarbox.db.raw_sql import execute, placeholders
-from pillarbox.db.triggers import Watch, digest
-from pillarbox.errors import AccessDeniedError
+from pillarbox.db.migrations.triggers import Watch, digest
+from pillarbox.db.raw_sql import placeholders
+from pillarbox.errors import MigrationLockedError
 from pillarbox.support.text.logs import get_logger
 
 log = get_logger("pillarbox.rows")
@@ -31,6 +33,14 @@ T = TypeVar("T")
 
 _LIVE_BATCH_SIZE: Final = 500
 _BACKGROUND_BATCH_SIZE: Final = 200  # A live change may have to wait for one such batch.
+_REWIND_SECONDS: Final = 5.0
+_MAX_LOCKED_SECONDS: Final = 60.0
+
+LOCKED_PAUSE_SECONDS: Final = 0.2
+"""The pause after a migration has kept a batch from locking its tables."""
+
+_WAITS_FOR: Final = {Priority.REQUEST: Priority.CHECK, Priority.RELATED: Priority.BACKFILL}
+"""Repeated markers of these priorities merge while the work that they have caused before is unfinished."""
 
 Work = Callable[[Tables, int, Exception | None], T]
 """Handles a batch of at most this size. If it gets an error, it only records that error for the batch."""
@@ -58,7 +68,10 @@ class Builder:
         self.counts = Counter[str]()
         self.last_failure: tuple[str, Exception] | None = None
         self._batch_sizes: dict[Priority, int] = {}
-        self._retry_after = -1  # The last failure that was retried, so that each one gets its turn.
+        # The last marker of each full batch. Continuing there gives each marker its turn, and skips the deleted ones,
+        # which the server keeps during a backup.
+        self._positions: dict[Priority, int] = {}
+        self._rewind_at = 0.0
 
         prefixes = {path[:end] for path in publication.paths for end in range(1, len(path) + 1)}
         self._paths = {digest([(*join.left[:2], *join.right[:2]) for join in path]): path for path in prefixes}
@@ -71,24 +84,42 @@ class Builder:
         watches += [Watch(column, None) for column in self.publication.whole_tables]
         for source, path in sorted(self._paths.items()):
             watches.append(Watch(path[-1].right, source, parent=path[0].left.table if len(path) == 1 else None))
-        return watches
+        return [watch._replace(ignored=self.publication.list_ignored(watch.column)) for watch in watches]
 
     def tables(self, connection: Connection) -> Tables:
         return Tables(connection, self.database.naming, self.name)
 
     @contextmanager
+    def read(self) -> Iterator[Tables]:
+        with self.database.begin("read") as connection:
+            yield self.tables(connection)
+
+    @contextmanager
     def lock(self) -> Iterator[Tables]:
-        with self.database.begin() as connection:
+        with self.database.begin("lock") as connection:
             tables = self.tables(connection)
             tables.register()
             yield tables
 
-    def find_priorities(self) -> set[Priority]:
-        with self.database.connect() as connection:
-            return self.tables(connection).find_priorities()
+    @property
+    def has_backlog(self) -> bool:
+        """Whether the last batch of live changes was full."""
+        return Priority.LIVE in self._positions
+
+    def find_priorities(self, among: Iterable[Priority] = Priority) -> set[Priority]:
+        """Return the priorities whose markers can be built now."""
+        wanted = set(among)
+        with self.read() as tables:
+            found = self._positions.keys() & wanted
+            found |= tables.find_priorities(wanted - found)
+        return {priority for priority in found if _WAITS_FOR.get(priority) not in found}
 
     def build(self, priority: Priority) -> bool:
-        """Handle one batch of a priority. Return False if it was empty, or if all of its rows have failed."""
+        """Handle one batch of a priority. Return False if it was empty, or if all of its rows have failed.
+
+        Raises:
+            MigrationLockedError: A migration has locked one of the tables (PB-009).
+        """
         if priority is Priority.REQUEST:
             with self.lock() as tables:
                 return self._start_check(tables)
@@ -100,11 +131,12 @@ class Builder:
         """Build these markers, and retry each failure once. Return True if there was anything to do."""
         remaining = set(priorities)
         has_built = False
-        self._retry_after = -1
-        while not is_stopping() and (waiting := self.find_priorities() & remaining):
-            has_built |= self.build(min(waiting))
-            if min(waiting) is Priority.FAILED and self._retry_after < 0:
-                remaining.remove(Priority.FAILED)
+        self._positions.clear()
+        while not is_stopping() and (waiting := self.find_priorities(remaining)):
+            priority = min(waiting)
+            has_built |= _wait_for_migration(partial(self.build, priority))
+            if priority is Priority.FAILED and priority not in self._positions:
+                remaining.remove(priority)
         return has_built
 
     def check(self, *, force: bool = False, dry_run: bool = False) -> Iterator[None]:
@@ -112,7 +144,7 @@ class Builder:
         position: CheckPosition | None = CheckPosition()
         while position is not None:
             work = partial(self._check_page, position=position, force=force, dry_run=dry_run)
-            position = self._run_batch(Priority.CHECK, work, is_read_only=dry_run)
+            position = _wait_for_migration(partial(self._run_batch, Priority.CHECK, work, is_read_only=dry_run))
             yield
 
     def _run_batch(self, priority: Priority, work: Work[T], *, is_read_only: bool = False) -> T:
@@ -127,11 +159,12 @@ class Builder:
             has_begun = False
             counts = self.counts.copy()
             try:
-                with self.database.begin() as connection:
+                with self.database.begin("lock") as connection:
                     tables = self.tables(connection)
                     if not is_read_only:
                         tables.register()
-                    self._refuse_hidden_rows(connection)
+                    read_tables = {column.quote_table(connection) for column in self.publication.list_columns()}
+                    lock_tables(connection, tables.naming, sorted(read_tables), will_write=not is_read_only)
                     has_begun = True
                     result = work(tables, size, row_error)
             except Exception as error:
@@ -145,29 +178,14 @@ class Builder:
                 self._batch_sizes[priority] = min(max_size, 2 * size)
                 return result
 
-    def _refuse_hidden_rows(self, connection: Connection) -> None:
-        """Raise PB-008 if PostgreSQL's row-level security applies, because a hidden row would count as deleted."""
-        if dialect_of(connection) is not POSTGRES:
-            return
-
-        related = [join.right for path in self.publication.paths for join in path]
-        columns = (self.publication.key, *self.publication.whole_tables, *related)
-        tables = sorted({column.quote_table(connection) for column in columns})
-        sql = f"""
-            SELECT name, quote_ident(current_user) FROM unnest(CAST(ARRAY[{placeholders(tables)}] AS text[])) AS name
-            WHERE row_security_active(to_regclass(name))
-        """
-        for table, user in execute(connection, sql, *tables).all():
-            raise AccessDeniedError(
-                f"{self.name} is not published: row-level security can hide rows of {table} from the user {user}.",
-                fix=f"Give the relay a user of its own, and run `ALTER ROLE {user} BYPASSRLS` with that user's name.",
-            )
-
     # Markers
 
     def _build_markers(self, priority: Priority, tables: Tables, size: int, error: Exception | None) -> bool:
-        is_retry = priority is Priority.FAILED
-        markers = tables.take_markers(priority, size, self._retry_after if is_retry else -1)
+        if priority is Priority.LIVE and time.monotonic() >= self._rewind_at:  # A transaction may have committed late.
+            self._positions.pop(priority, None)
+            self._rewind_at = time.monotonic() + _REWIND_SECONDS
+
+        markers = tables.take_markers(priority, size, self._positions.get(priority, -1))
         values_by_source = defaultdict[str, dict[str, None]](dict)
         for _, source, key in markers:
             values_by_source[source][key] = None
@@ -180,7 +198,7 @@ class Builder:
             elif source in (ROW, FORCED_ROW):
                 keys |= dict.fromkeys(map(parse, values))
             elif source in self._paths:
-                keys |= dict.fromkeys(self._follow(tables, self._paths[source], list(values), size))
+                keys |= dict.fromkeys(self._follow(tables, priority, source, list(values), size))
             else:  # The trigger belongs to another version of the declaration.
                 tables.request_check()
 
@@ -191,15 +209,20 @@ class Builder:
         ledger.apply(differences)
         self.counts.update(changed=len(differences.changes), deleted=len(differences.deletions))
 
-        if is_retry:
-            self._retry_after = markers[-1][0] if len(markers) == size else -1
+        if len(markers) == size:
+            self._positions[priority] = markers[-1][0]
+        else:
+            self._positions.pop(priority, None)
         return bool(markers) and error is None and len(differences.failures) < max(1, len(keys))
 
-    def _follow(self, tables: Tables, path: Path, texts: list[str], limit: int) -> list[Any]:
-        """Return the keys of the rows that now lead to these related rows. If there are too many, mark them instead."""
+    def _follow(self, tables: Tables, priority: Priority, source: str, texts: list[str], limit: int) -> list[Any]:
+        """Return the keys of the rows that now lead to these related rows.
+
+        If there are too many, mark the related rows instead. Such a marker is later replaced with one for each row.
+        """
         connection = tables.connection
         quote = partial(quote_name, connection)
-        *joins, last = path
+        *joins, last = self._paths[source]
         values: Sequence[object] = texts
         if last.left.is_integer:  # The text of a generic relation's key may be that of another model.
             values = [int(text) for text in texts if text.removeprefix("-").isdecimal()]
@@ -213,11 +236,15 @@ class Builder:
             rows += f" ON t{number + 1}.{quote(join.right.name)} = t{number}.{quote(join.left.name)}"
         rows += f" WHERE t{len(joins)}.{quote(last.left.name)} IN ({placeholders(values)})"
 
+        if priority is Priority.RELATED:
+            tables.mark_query(Priority.BACKFILL, rows, values)
+            return []
+
         keys = tables.execute(f"{rows} LIMIT {limit + 1}", *values).scalars().all()
         if len(keys) <= limit:
             return [self.publication.parse_key(str(key)) for key in keys]
 
-        tables.mark_query(Priority.BACKFILL, rows, values)
+        tables.mark_once(Priority.RELATED, source, dict.fromkeys(texts))
         return []
 
     def _record_failure(
@@ -232,13 +259,13 @@ class Builder:
         if priority is not Priority.FAILED:
             log.error("cannot build the event of %s %s (failed rows: %d)", self.name, key, len(errors), exc_info=error)
         if tables is not None:
-            tables.mark_failed(source, errors)
+            tables.mark_once(Priority.FAILED, source, errors)
 
     # Checks
 
     def _start_check(self, tables: Tables) -> bool:
         """Replace the requests with one check. They wait for a running check, which may have passed their rows."""
-        if Priority.CHECK in tables.find_priorities():
+        if tables.find_priorities([Priority.CHECK]):
             return False
 
         requests = tables.take_markers(Priority.REQUEST, _LIVE_BATCH_SIZE)
@@ -298,3 +325,14 @@ class Builder:
         if not dry_run:
             tables.finish_check()
         return None
+
+
+def _wait_for_migration(attempt: Callable[[], T]) -> T:
+    deadline = time.monotonic() + _MAX_LOCKED_SECONDS
+    while True:
+        try:
+            return attempt()
+        except MigrationLockedError:
+            if time.monotonic() > deadline:
+                raise
+        time.sleep(LOCKED_PAUSE_SECONDS)

@@ -15,7 +15,7 @@ import msgspec
 from pillarbox.core.outbox.drafts import MAX_TRANSACTION_BYTES, Draft, SizeLimits
 from pillarbox.core.rows.publication import Publication, RowDatabase
 from pillarbox.core.rows.sql.tables import Entry
-from pillarbox.db.triggers import digest
+from pillarbox.db.migrations.triggers import digest
 from pillarbox.errors import UnpublishableWriteError
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import Event, as_event, get_event_type

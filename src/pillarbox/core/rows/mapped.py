@@ -20,14 +20,15 @@ from pillarbox.core.outbox.drafts import Drafter
 from pillarbox.core.outbox.outbox import Outbox
 from pillarbox.core.rows.builder import Builder
 from pillarbox.core.rows.installation import install_triggers
-from pillarbox.core.rows.publication import TEXTUAL_SQL, Declaration, Join, Path, Publication, begin_sql
+from pillarbox.core.rows.publication import TEXTUAL_SQL, Declaration, Join, Path, Publication
+from pillarbox.core.rows.sql.transactions import Access, run_transaction
 from pillarbox.db.application.transaction_state import is_autocommit
 from pillarbox.db.connections.consumer_engine import is_async_database
 from pillarbox.db.connections.credentials import Database
 from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.db.connections.execution_options import BEGIN_OPTION
+from pillarbox.db.migrations.triggers import KeyColumn
 from pillarbox.db.naming import Naming
-from pillarbox.db.triggers import KeyColumn
 from pillarbox.errors import ConfigError, NoTransactionError
 from pillarbox.events.destination import To
 from pillarbox.events.event import Event
@@ -37,6 +38,10 @@ declared_models: Final = WeakValueDictionary[int, "MappedModels"]()
 
 _MOVE_LISTENER: Final = "Attach that do_orm_execute listener to your sessionmaker instead of the class Session."
 _TIMEOUTS: Final = Timeouts(statement=300, lock=60, idle=60)
+
+
+def name_by_default(model: type[Any]) -> str:
+    return getattr(getattr(model, "__table__", None), "name", model.__name__)
 
 
 class MappedModels:
@@ -69,13 +74,13 @@ class MappedModels:
         rows = MappedDatabase(self, database)
         return [Builder(rows, MappedPublication(each, rows.bind.dialect)) for each in self.declarations.values()]
 
-    def install(self, database: Database | Connection) -> list[str]:
-        begin = (lambda: nullcontext(database)) if isinstance(database, Connection) else None
-        return install_triggers(self.create_builders(database), begin)
+    def add_triggers(self, connection: Connection) -> list[str]:
+        """Create the missing triggers in the connection's transaction."""
+        return install_triggers(self.create_builders(connection), lambda: nullcontext(connection), only_add=True)
 
     def _install_after_create_all(self, _metadata: object, connection: object, **_: Any) -> None:
         if isinstance(connection, Connection):  # A mock engine only prints the statements.
-            self.install(connection)
+            self.add_triggers(connection)
 
 
 class MappedDatabase:
@@ -93,30 +98,21 @@ class MappedDatabase:
             self.bind = self._own_engine = create_own_engine(database, pool_size=1, timeouts=_TIMEOUTS)
 
     @contextmanager
-    def connect(self) -> Iterator[Connection]:
+    def begin(self, access: Access = "write") -> Iterator[Connection]:
         if isinstance(self.bind, Connection):
-            yield self.bind
-            return
-
-        with self.bind.connect() as connection:
-            yield connection.execution_options(**{BEGIN_OPTION: "DEFERRED"})  # On SQLite, only a write takes the lock.
-
-    @contextmanager
-    def begin(self) -> Iterator[Connection]:
-        if isinstance(self.bind, Connection):
-            with self.bind.begin_nested():
+            with nullcontext() if access == "read" else self.bind.begin_nested():
                 yield self.bind
             return
 
-        with self.connect() as connection:
+        with self.bind.connect() as connection:
+            # On SQLite, a transaction that reads and then writes fails instead of waiting for the write lock.
+            connection.execution_options(**{BEGIN_OPTION: "IMMEDIATE" if access == "write" else "DEFERRED"})
             if is_autocommit(connection) and connection.dialect.name != "sqlite":
                 connection.execution_options(isolation_level="READ COMMITTED")
 
-            with connection.begin():
-                if is_autocommit(connection):  # A failed batch could not put its markers back.
+            with run_transaction(connection, connection.begin, access):
+                if access != "read" and is_autocommit(connection):  # A failed batch could not put its markers back.
                     raise NoTransactionError("The engine of the published models is in AUTOCOMMIT mode.")
-                for statement in begin_sql(connection.dialect.name):
-                    connection.exec_driver_sql(statement)
                 yield connection
 
     def add_all(self, connection: Connection, events: Sequence[Event[Any]], to: To | None) -> list[str]:
@@ -137,6 +133,7 @@ class MappedPublication(Publication):
         self._mapper: Mapper[Any] = inspect(declaration.model)
         self._key_column = self._get_primary_key(self._mapper)
         self._attribute = self._mapper.get_property_by_column(self._key_column).key
+        self.default_name = name_by_default(declaration.model)
         self.shares_table = self._mapper.inherits is not None
         self.key_attributes = [self._attribute]
         self.unique_attributes = [name for name, each in self._mapper.columns.items() if getattr(each, "unique", False)]
@@ -159,7 +156,17 @@ class MappedPublication(Publication):
                 )
         for prefix, (mapper, option) in self._loads.items():
             self._forbid_undeclared(prefix, mapper, option)
+        for entry in declaration.ignore:
+            self._ignore(entry)
         self.verify()
+
+    def _ignore(self, entry: Any) -> None:
+        column = next(iter(getattr(getattr(entry, "property", None), "columns", ())), None)
+        if not isinstance(column, Column) or not isinstance(column.table, Table):
+            raise self.refuse_ignored(entry)
+
+        is_copys_key = column is self._mapper.columns.get(self.declaration.key or "")
+        self.ignore(KeyColumn(column.table.name, column.name, schema=column.table.schema), is_copys_key=is_copys_key)
 
     def _declare(self, lookup: str) -> None:
         mapper = self._mapper

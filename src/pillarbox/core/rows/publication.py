@@ -17,8 +17,9 @@ if TYPE_CHECKING:  # Every Django process imports this module, so it must not im
     from sqlalchemy import Connection
 
     from pillarbox.core.outbox.drafts import Drafter
+    from pillarbox.core.rows.sql.transactions import Access
+    from pillarbox.db.migrations.triggers import KeyColumn
     from pillarbox.db.naming import Naming
-    from pillarbox.db.triggers import KeyColumn
     from pillarbox.events.destination import To
     from pillarbox.events.event import Event
 
@@ -41,6 +42,7 @@ class Declaration:
     check_every: float | None = DAY
     triggers: bool = True
     key: str | None = None
+    ignore: Sequence[Any] = ()
 
     def __post_init__(self) -> None:
         if not re.fullmatch(r"[\w.-]{1,100}", self.name, re.ASCII):  # The name is a literal in SQL.
@@ -51,6 +53,8 @@ class Declaration:
             )
         if isinstance(self.depends_on, str):
             raise self.refuse(f"Pass a list of relations: [{self.depends_on!r}].")
+        if isinstance(self.ignore, str) or not isinstance(self.ignore, Collection):
+            raise self.refuse("Pass a list of columns as ignore, such as [User.last_login].")
         if self.check_every is None and not self.triggers:
             raise self.refuse("Without triggers, only checks find its changes. Set check_every.")
         if self.check_every is not None and not (isinstance(self.check_every, int | float) and self.check_every > 0):
@@ -79,6 +83,7 @@ class Publication(ABC):
 
     Attributes:
         ORDERS_BY_AGGREGATE: Whether an event's aggregate is its default ordering key, as it is in ``add``.
+        default_name: The name that the publication has without ``name=``.
         key: The primary key.
         key_attributes: The attributes in which a row has it.
         unique_attributes: The other attributes that can identify a row.
@@ -89,6 +94,7 @@ class Publication(ABC):
 
     ORDERS_BY_AGGREGATE: ClassVar[bool]
     DATABASE_ERRORS: ClassVar[tuple[type[Exception], ...]]
+    default_name: str
     key: KeyColumn
     key_attributes: list[str]
     unique_attributes: list[str]
@@ -99,6 +105,26 @@ class Publication(ABC):
         self.name = declaration.name
         self.paths: list[Path] = []
         self.whole_tables: list[KeyColumn] = []
+        self._ignored: list[KeyColumn] = []
+
+    def list_columns(self) -> list[KeyColumn]:
+        """Return the columns that identify and link the rows. Each watched table has at least one."""
+        return [self.key, *self.whole_tables, *(column for path in self.paths for join in path for column in join)]
+
+    def list_ignored(self, table_of: KeyColumn) -> tuple[str, ...]:
+        return tuple(sorted({each.name for each in self._ignored if each.is_beside(table_of)}))
+
+    def refuse_ignored(self, entry: object) -> ConfigError:
+        return self.declaration.refuse(f"ignore has {entry!r}. Pass a model's column, such as User.last_login.")
+
+    def ignore(self, column: KeyColumn, *, is_copys_key: bool) -> None:
+        """Accept an entry of ``ignore``, once the paths are known."""
+        keys = {each.name for each in self.list_columns() if each.is_beside(column)}
+        if not keys:
+            raise self.declaration.refuse(f"The table {column.table} is not watched. Remove {column.name} from ignore.")
+        if column.name in keys or is_copys_key:
+            raise self.declaration.refuse(f"{column.table}.{column.name} identifies or links rows. Do not ignore it.")
+        self._ignored.append(column)
 
     @abstractmethod
     def parse_key(self, text: str) -> Any:
@@ -195,10 +221,7 @@ class RowDatabase(Protocol):
     naming: Naming
     drafter: Drafter
 
-    def connect(self) -> AbstractContextManager[Connection]:
-        """Yield a connection for reading."""
-
-    def begin(self) -> AbstractContextManager[Connection]:
+    def begin(self, access: Access = "write") -> AbstractContextManager[Connection]:
         """Yield a connection in a transaction that the ORM shares, or in a savepoint of a test's transaction."""
 
     def add_all(self, connection: Connection, events: Sequence[Event[Any]], to: To | None) -> list[str]:
@@ -206,17 +229,3 @@ class RowDatabase(Protocol):
 
     def disconnect(self) -> None:
         """Close the connection that the calling thread would otherwise keep."""
-
-
-def begin_sql(dialect_name: str) -> list[str]:
-    """Return the first statements of a builder's transaction.
-
-    Each read must see what the previous builder saw, although the lock is taken inside the transaction. At this level,
-    MySQL's ``INSERT ... SELECT`` also locks none of the application's rows.
-    """
-    read_committed = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
-    if dialect_name == "postgresql":
-        # The timeout frees a frozen process's lock. A bitmap scan would read all markers to find the first ones.
-        timeout = "set_config('idle_in_transaction_session_timeout', '60s', true)"
-        return [read_committed, f"SELECT {timeout}, set_config('enable_bitmapscan', 'off', true)"]
-    return [] if dialect_name == "sqlite" else [read_committed]

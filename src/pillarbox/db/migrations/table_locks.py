@@ -57,7 +57,9 @@ def read_deadline(connection: Connection) -> float | None:
     return float(value) if value else None
 
 
-def lock_postgres_tables(connection: Connection, names: Sequence[str], timeout: float) -> None:
+def lock_postgres_tables(
+    connection: Connection, names: Sequence[str], timeout: float, mode: str = "ACCESS EXCLUSIVE"
+) -> None:
     """Lock those of the named tables that exist, until the transaction ends.
 
     Raises:
@@ -71,21 +73,21 @@ def lock_postgres_tables(connection: Connection, names: Sequence[str], timeout: 
     wait_ms = int(connection.execute(text(SELECT_WAIT_MS)).scalar_one())
     if connection.scalar(text(BLOCKS_WRITERS)):
         deadline = read_deadline(connection) or time.monotonic() + wait_ms / 1000
-        _poll_for_locks(connection, tables, deadline)
+        _poll_for_locks(connection, tables, mode, deadline)
         return
 
     def lock_all() -> None:
         # lock_timeout would start again for each table.
         with connection.begin_nested(), local_setting(connection, "statement_timeout", str(wait_ms)):
-            _lock_tables(connection, tables, time.monotonic() + wait_ms / 1000)
+            _lock_tables(connection, tables, mode, time.monotonic() + wait_ms / 1000)
 
     _retry_lock_conflicts(lock_all, tables, timeout)
 
 
-def _poll_for_locks(connection: Connection, tables: str, deadline: float) -> None:
+def _poll_for_locks(connection: Connection, tables: str, mode: str, deadline: float) -> None:
     def lock_all() -> None:
         with connection.begin_nested():
-            _lock_tables(connection, tables, deadline, "NOWAIT")
+            _lock_tables(connection, tables, mode, deadline, "NOWAIT")
 
     while not _try_once(lock_all):
         if time.monotonic() > deadline:
@@ -99,13 +101,17 @@ def _poll_for_locks(connection: Connection, tables: str, deadline: float) -> Non
         time.sleep(_POLL_SECONDS)
 
 
-def _lock_tables(connection: Connection, tables: str, deadline: float, option: str = "") -> None:
-    run_statement(connection, f"LOCK TABLE {tables} IN ACCESS EXCLUSIVE MODE {option}")
+def _lock_tables(connection: Connection, tables: str, mode: str, deadline: float, option: str = "") -> None:
+    run_statement(connection, f"LOCK TABLE {tables} IN {mode} MODE {option}")
     run_statement(connection, f"SET LOCAL {_DEADLINE_SETTING} = '{deadline}'")
 
 
-def run_mysql_statement(connection: Connection, statement: str, timeout: float, *, in_use: bool) -> None:
+def run_mysql_statement(
+    connection: Connection, statement: str, timeout: float, *, in_use: bool, tables: str = ""
+) -> None:
     """Run and commit one statement of a migration. ``in_use`` is False while the tables are first created.
+
+    ``tables`` is for the error, and defaults to those of Pillarbox's tables that the statement names.
 
     Raises:
         MigrationLockedError: Other transactions used the statement's table for ``timeout`` seconds (PB-009).
@@ -124,7 +130,7 @@ def run_mysql_statement(connection: Connection, statement: str, timeout: float, 
 
     started = time.monotonic()
     naming = naming_of(connection)
-    tables = naming(", ".join(find_used_names([statement])))
+    tables = tables or naming(", ".join(find_used_names([statement])))
     _retry_lock_conflicts(run_and_commit, tables, timeout)
 
     if in_use:  # Without a pause, an `add` that waited for this table would wait again for its next table.

@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
@@ -20,11 +21,12 @@ from sqlalchemy import Connection, Engine
 from pillarbox.core.outbox.backfill import BATCH_SIZE, BackfillProgress, run_backfill
 from pillarbox.core.rows.builder import Builder
 from pillarbox.core.rows.installation import install_triggers
-from pillarbox.core.rows.publication import TEXTUAL_SQL, Declaration, Join, Path, Publication, begin_sql
+from pillarbox.core.rows.publication import TEXTUAL_SQL, Declaration, Join, Path, Publication
+from pillarbox.core.rows.sql.transactions import Access, run_transaction
 from pillarbox.db.connections.execution_options import CREDENTIALS_OPTION
 from pillarbox.db.markers import FORCED_ROW, Priority
+from pillarbox.db.migrations.triggers import KeyColumn
 from pillarbox.db.naming import PLAIN
-from pillarbox.db.triggers import KeyColumn
 from pillarbox.errors import ConfigError
 from pillarbox.events.destination import To
 from pillarbox.events.event import Event
@@ -150,9 +152,9 @@ def create_builders_for(config: Config) -> list[Builder]:
     return create_builders(options[CREDENTIALS_OPTION]) if CREDENTIALS_OPTION in options else []
 
 
-def install(alias: str) -> None:
+def install(alias: str) -> list[str]:
     builders = create_builders(alias)
-    install_triggers(builders, _DjangoDatabase(alias).begin)  # This keeps the connection, which a test may need.
+    return install_triggers(builders, _DjangoDatabase(alias).begin)  # This keeps the connection, which a test may need.
 
 
 class _DjangoDatabase:
@@ -163,22 +165,21 @@ class _DjangoDatabase:
         self.naming = PLAIN
         self.drafter = conf.current().drafter
 
-    def connect(self) -> AbstractContextManager[Connection]:
-        return borrow_connection(self._alias)
-
     @contextmanager
-    def begin(self) -> Iterator[Connection]:
+    def begin(self, access: Access = "write") -> Iterator[Connection]:
         db = connections[self._alias]
-        is_outermost = not db.in_atomic_block
-        if is_outermost and django.conf.settings.DEBUG:  # Django would keep the text of thousands of large statements.
-            reset_queries()
+        if not db.in_atomic_block and django.conf.settings.DEBUG:
+            reset_queries()  # Django would keep the text of thousands of large statements.
 
-        with transaction.atomic(self._alias), reading_from_primary(), making_queries_unique(db):
-            with db.cursor() as cursor:
-                for statement in begin_sql(db.vendor) if is_outermost else ():
-                    cursor.execute(statement)
+        block: AbstractContextManager[object]
+        atomic = partial(transaction.atomic, self._alias)
+        with borrow_connection(self._alias) as connection, reading_from_primary(), making_queries_unique(db):
+            if db.in_atomic_block:
+                block = nullcontext() if access == "read" else atomic()
+            else:
+                block = run_transaction(connection, atomic, access)
 
-            with borrow_connection(self._alias) as connection:
+            with block:
                 yield connection
 
     def add_all(self, connection: Connection, events: Sequence[Event[Any]], to: To | None) -> list[str]:
@@ -206,6 +207,7 @@ class _ModelPublication(Publication):
         meta = self._model._meta
         self.key_attributes = [*(field.attname for field in meta.concrete_fields if field.primary_key), "pk"]
         self.unique_attributes = [each.attname for each in meta.concrete_fields if each.unique and not each.primary_key]
+        self.default_name = meta.label_lower
         self._key_field = _find_target(meta.pk)
         self.key = self._describe_column(meta.pk)
         self.paths += self._join_parents(self._model)
@@ -219,7 +221,19 @@ class _ModelPublication(Publication):
                 raise declaration.refuse(
                     f'depends_on has {dependency!r}. Name each relation, such as "items__product".'
                 )
+        for entry in declaration.ignore:
+            self._ignore(entry)
         self.verify()
+
+    def _ignore(self, entry: Any) -> None:
+        field = getattr(entry, "field", entry)  # Inside its class, a mixin's column is still the field itself.
+        if not isinstance(field, models.Field) or not field.column or field.many_to_many:
+            raise self.refuse_ignored(entry)
+
+        owner = self._model if field.model._meta.abstract else field.model
+        schema, table = _split_table(owner)
+        is_copys_key = issubclass(self._model, owner) and self.declaration.key in (field.name, field.attname)
+        self.ignore(KeyColumn(table, field.column, schema=schema), is_copys_key=is_copys_key)
 
     def _declare(self, lookup: str) -> None:
         model = self._model

@@ -20,7 +20,7 @@ from pillarbox.frameworks.django.consumer import discover
 from pillarbox.frameworks.django.rows import create_builders
 from pillarbox.frameworks.django.transactions import borrow_connection
 from pillarbox.testing.recorder import HasConsumers, OutboxRecorder
-from pillarbox.testing.rows import build_events
+from pillarbox.testing.rows import build_events, report_missing_triggers
 from pillarbox.testing.sql.stored_events import (
     Schedule,
     StoredEvent,
@@ -39,17 +39,17 @@ class DjangoRecorder(OutboxRecorder):
 
     @contextmanager
     def listening(self) -> Iterator[None]:
-        _build_row_events()  # Earlier changes do not belong to the block.
+        self._build_row_events()  # Earlier changes do not belong to the block.
         outbox.rows_written.connect(self._on_rows_written)
         try:
             with super().listening():
                 yield
-                _build_row_events()
+                self._build_row_events()
         finally:
             outbox.rows_written.disconnect(self._on_rows_written)
 
     def clear(self) -> None:
-        _build_row_events()
+        self._build_row_events()
         super().clear()
         self._written = []
 
@@ -71,7 +71,7 @@ class DjangoRecorder(OutboxRecorder):
 
     def _get_events(self) -> list[StoredEvent]:
         if self._is_listening:
-            _build_row_events()
+            self._build_row_events()
 
         rows = {(alias, row.message.event_id): row for alias, row in self._written}
         event_ids = [event_id for _, event_id in rows]
@@ -90,12 +90,28 @@ class DjangoRecorder(OutboxRecorder):
 
         return events
 
+    def _build_row_events(self) -> None:
+        try:
+            self._build_in_each_database()
+        except SynchronousOnlyOperation:
+            _wait_for_sync_thread(self._build_in_each_database)
 
-def _build_row_events() -> None:
-    try:
-        _build_in_each_database()
-    except SynchronousOnlyOperation:
-        _wait_for_sync_thread(_build_in_each_database)
+    def _build_in_each_database(self) -> None:
+        """Build the events of published models, in each database that the test may use and has not broken."""
+        for alias in conf.current().databases if list_declarations() else ():
+            try:
+                connections[alias].cursor().close()
+            except (AssertionError, RuntimeError):  # This is how Django and pytest-django forbid a database.
+                continue
+
+            if connections[alias].needs_rollback:
+                continue
+
+            builders = create_builders(alias)
+            build_events(builders)
+            if alias not in self._missing_triggers:
+                with borrow_connection(alias) as connection:
+                    self._missing_triggers[alias] = report_missing_triggers(builders, connection)
 
 
 def _wait_for_sync_thread(work: Callable[[], None]) -> None:
@@ -113,18 +129,6 @@ def _wait_for_sync_thread(work: Callable[[], None]) -> None:
     with closing(sync_to_async(run)()) as call:
         call.send(None)  # The coroutine's first step hands `run` to that thread.
         outcome.result()
-
-
-def _build_in_each_database() -> None:
-    """Build the events of published models, in each database that the test may use and has not broken."""
-    for alias in conf.current().databases if list_declarations() else ():
-        try:
-            connections[alias].cursor().close()
-        except (AssertionError, RuntimeError):  # This is how Django and pytest-django forbid a database.
-            continue
-
-        if not connections[alias].needs_rollback:
-            build_events(create_builders(alias))
 
 
 @contextmanager

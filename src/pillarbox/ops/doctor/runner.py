@@ -6,6 +6,7 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
+from pillarbox.core.rows.builder import Builder
 from pillarbox.db.connections.engines import Timeouts
 from pillarbox.db.urls import mask_database_url
 from pillarbox.errors import CheckCrashedError, ConfigError, InvalidUrlError, MissingDependencyError
@@ -107,7 +108,7 @@ _MAX_QUOTED_LENGTH: Final = 80  # how many characters of a value an error messag
 _MAX_ERROR_LENGTH: Final = 300
 
 
-def examine(config: Config, options: Options | None = None) -> Report:
+def examine(config: Config, options: Options | None = None, *, builders: Sequence[Builder] = ()) -> Report:
     """Run the doctor's checks against an outbox and its broker.
 
     The checks open their own connections and only read. If a server is unavailable, is too slow or denies access, the
@@ -116,6 +117,7 @@ def examine(config: Config, options: Options | None = None) -> Report:
     Args:
         config: The database, broker and other settings of the outbox.
         options: Which checks to run, and additional inputs for them. Defaults to running all checks.
+        builders: The application's published models, which the command passes. Defaults to none.
 
     Returns:
         The result of each check.
@@ -144,7 +146,7 @@ def examine(config: Config, options: Options | None = None) -> Report:
     ):
         outbox = CheckedDatabase(outbox_engine, "outbox", failures)
         inbox = CheckedDatabase(inbox_engine, "inbox", failures)
-        context = CheckContext(config, options, outbox, inbox, failures)
+        context = CheckContext(config, options, outbox, inbox, failures, builders)
         outcomes = [_run_check(check, context) for check in checks]
 
     return Report(

@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import text
 
 from pillarbox import Event, Pillarbox
-from pillarbox.db.triggers import digest
+from pillarbox.db.migrations.triggers import digest
 from tests.support.databases.migrations import on_databases
 from tests.support.outbox.items import Items
 from tests.support.outbox.shop import open_engine

@@ -5,7 +5,7 @@ from sqlalchemy import create_engine, insert, text
 
 from pillarbox import Event
 from pillarbox.db.markers import Priority
-from pillarbox.db.triggers import digest
+from pillarbox.db.migrations.triggers import digest
 from pillarbox.ops.sql.publications import read_publications
 from tests.support.outbox.catalog import Catalog, Product
 from tests.support.outbox.items import Item, Items

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from pillarbox import relay_for
+from pillarbox.db.migrations.triggers import drop_triggers, postgres
 from pillarbox.db.naming import PLAIN
-from pillarbox.db.triggers import drop_triggers
 from services.waiting import wait_until
 from tests.support.cli.fixtures import inline as inline
 from tests.support.cli.processes import Cli, Finished, Inline
@@ -68,7 +68,11 @@ def test_the_doctor_checks_the_markers_sequence_without_those_of_failing_rows(ca
     report = run("doctor", "--only", "sequence-cache")
     assert (report.code, "marker_id_seq is ahead of its table" in report.out) == (0, True), report.out
 
-    catalog.execute("UPDATE products SET name = 'new'", "ALTER SEQUENCE pillarbox_marker_marker_id_seq RESTART")
+    catalog.execute("UPDATE products SET name = 'new'")
+    assert run("doctor", "--only", "sequence-cache").code == 0
+
+    catalog.box.install()
+    catalog.execute("ALTER SEQUENCE pillarbox_marker_marker_id_seq RESTART")
     assert "marker_id_seq is behind" in run("doctor", "--only", "sequence-cache").out
 
 
@@ -107,7 +111,8 @@ def test_unpublish_removes_the_triggers_once_the_declaration_is_gone(
 
 @on_databases("postgres")
 def test_a_commit_wakes_the_builder(catalog: Catalog, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pillarbox.db.triggers.CAN_NOTIFY_SQL", "true")  # The shared server allows two-phase commits.
+    always_notifies = postgres._FUNCTION.replace(postgres.CAN_NOTIFY_SQL, "true")  # noqa: SLF001
+    monkeypatch.setattr(postgres, "_FUNCTION", always_notifies)  # The shared server allows two-phase commits.
     for name in ("_MIN_POLL_SECONDS", "_POLL_SECONDS", "_POLL_SECONDS_WITH_NOTIFICATIONS"):
         monkeypatch.setattr(f"pillarbox.core.rows.background.{name}", FOREVER)
     catalog.box.install()

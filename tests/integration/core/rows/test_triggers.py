@@ -11,8 +11,8 @@ from sqlalchemy import MetaData, String, create_engine, text
 
 from pillarbox import Pillarbox, PillarboxError, tables
 from pillarbox.core.rows.installation import install_triggers, require_triggers
+from pillarbox.db.migrations.triggers import drop_triggers, triggers_on
 from pillarbox.db.naming import PLAIN
-from pillarbox.db.triggers import drop_triggers, list_triggers, lock_on_mysql
 from pillarbox.ops.doctor.report import Verdict
 from pillarbox.ops.doctor.runner import examine
 from pillarbox.support.config import Config
@@ -92,7 +92,7 @@ def test_a_changed_declaration_replaces_only_its_own_triggers(
     other = create_catalog(name="other")
     create_catalog(depends_on=[])
     with catalog.engine.connect() as connection:
-        assert "reviews" not in {table for _, table in list_triggers(connection, PLAIN, "products")}
+        assert "reviews" not in {table for _, table in triggers_on(connection, PLAIN).list_installed("products")}
 
     require_triggers(other.builder)
     prefixed.execute("UPDATE reviews SET stars = 1")
@@ -202,7 +202,7 @@ def test_a_missing_privilege_gets_its_remedy_and_the_doctor_finds_a_dropped_defi
             with pytest.raises(PillarboxError, match="PB-210") as refusal:
                 install()
 
-        catalog.execute(refusal.value.fix.split("`")[1])
+        catalog.execute(refusal.value.fix.split("`", 1)[1].rpartition("`")[0])
         if catalog.execute("SELECT @@log_bin") == [(1,)]:
             catalog.execute(f"GRANT SUPER ON *.* TO {user}")
         install()
@@ -234,7 +234,7 @@ def test_several_processes_can_install_replace_and_remove_triggers_at_once(catal
     without_triggers.publish(Product, to_event, triggers=False, check_every=60)
     install(without_triggers)
     with catalog.engine.connect() as connection:
-        assert not list_triggers(connection, PLAIN)
+        assert not triggers_on(connection, PLAIN).list_names()
 
     install(catalog.box)
     catalog.execute("ALTER TABLE reviews RENAME TO old_reviews", "CREATE TABLE reviews (product_id INT PRIMARY KEY)")
@@ -248,10 +248,12 @@ def test_several_processes_can_install_replace_and_remove_triggers_at_once(catal
     [lambda catalog, connection: catalog.box.install_triggers(connection), lambda _, each: drop_triggers(each, PLAIN)],
     ids=["install", "remove"],
 )
-def test_triggers_do_not_change_while_another_process_changes_them(catalog: Catalog, change: Callable) -> None:
+def test_triggers_do_not_change_while_another_process_changes_them(
+    catalog: Catalog, change: Callable, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pillarbox.db.migrations.triggers.base.RETRY_SECONDS", 0)
     with catalog.engine.connect() as first, catalog.engine.connect() as second:
-        second.exec_driver_sql("SET lock_wait_timeout = 1")
-        with lock_on_mysql(first), pytest.raises(PillarboxError, match="PB-009"):
+        with triggers_on(first, PLAIN).changing(), pytest.raises(PillarboxError, match="PB-009"):
             change(catalog, second)
         require_triggers(catalog.builder)
 
@@ -274,11 +276,11 @@ def test_an_installer_that_waits_for_anothers_commit_does_not_block_its_next_cal
             wait_until(lambda: catalog.execute(waiting), 30, "the other installer")
             catalog.box.install_triggers(connection)
 
-        assert "are up to date" in other.result(30)[-1]
+        assert "changed none" in other.result(30)[-1]
 
 
 @on_databases("sqlite", "postgres")
-def test_alembics_two_lines_repair_the_triggers_of_a_rebuilt_table(catalog: Catalog) -> None:
+def test_a_tests_connection_gets_the_triggers_of_a_rebuilt_table(catalog: Catalog) -> None:
     with catalog.engine.connect() as connection:
         context = MigrationContext.configure(connection)
         with connection.begin(), Operations(context).batch_alter_table("tags") as batch:

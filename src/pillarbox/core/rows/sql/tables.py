@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, repeat
 from typing import Any, Final, NamedTuple
@@ -11,11 +11,11 @@ from sqlalchemy import Connection
 
 from pillarbox.db import clock
 from pillarbox.db.dialects import MYSQL, POSTGRES, dialect_of
-from pillarbox.db.markers import ROW, Priority, insert_marker_sql, request_check_sql
+from pillarbox.db.markers import FORCED_ROW, ROW, Priority, insert_marker_sql, request_check_sql
+from pillarbox.db.migrations.triggers import digest
 from pillarbox.db.naming import Naming
 from pillarbox.db.raw_sql import chunked, encode_json, execute, fetch, placeholders
 from pillarbox.db.schema import sanitize_error
-from pillarbox.db.triggers import digest
 
 _MAX_UNION_LENGTH: Final = 200  # SQLite limits it.
 _LEDGER_COLUMNS: Final = "row_key, digest, event_id, deletion, deletion_digest"
@@ -83,6 +83,15 @@ class Tables:
         sql = "UPDATE pillarbox_publication SET builder = NULL WHERE publication = ? AND builder = ?"
         self.execute(sql, self.name, relay_id)
 
+    def read_trigger_state(self) -> set[str] | None:
+        sql = "SELECT trigger_state FROM pillarbox_publication WHERE publication = ?"
+        stored = self.execute(sql, self.name).scalar_one()
+        return None if stored is None else set(stored.split())
+
+    def write_trigger_state(self, state: set[str]) -> None:
+        sql = "UPDATE pillarbox_publication SET trigger_state = ? WHERE publication = ?"
+        self.execute(sql, " ".join(sorted(state)), self.name)
+
     def finish_check(self) -> None:
         sql = f"UPDATE pillarbox_publication SET checked_at = {clock.now(self.connection)} WHERE publication = ?"
         self.execute(sql, self.name)
@@ -94,11 +103,17 @@ class Tables:
 
     # Markers
 
-    def find_priorities(self) -> set[Priority]:
+    def find_priorities(self, among: Iterable[Priority] = Priority) -> set[Priority]:
         """Return the priorities that have markers."""
         first = "(SELECT priority FROM pillarbox_marker WHERE {} ORDER BY marker_id LIMIT 1)"
-        sql = "SELECT " + ", ".join(first.format(self._where(priority)) for priority in Priority)
+        sql = ", ".join(["SELECT NULL", *(first.format(self._where(priority)) for priority in among)])
         return {Priority(priority) for priority in self.execute(sql).one() if priority is not None}
+
+    def read_marked_keys(self, limit: int) -> list[str | None]:
+        """Return the key of each live or failed marker, or None if it is about a related row."""
+        priorities = f"priority IN ({Priority.LIVE:d}, {Priority.FAILED:d})"
+        sql = f"SELECT source, row_key FROM pillarbox_marker WHERE publication = ? AND {priorities} LIMIT {limit:d}"
+        return [key if source in (ROW, FORCED_ROW) else None for source, key in self.execute(sql, self.name)]
 
     def request_check(self) -> None:
         self.execute(request_check_sql(dialect_of(self.connection), self.name))
@@ -110,15 +125,16 @@ class Tables:
 
     def mark_query(self, priority: Priority, query: str, parameters: Sequence[object], source: str = ROW) -> None:
         """Insert a marker for each ``row_key`` that the query returns."""
-        insert = insert_marker_sql(dialect_of(self.connection), self.name, priority, source, "row_key")
-        self.execute(f"{insert} FROM ({query}) AS marked", *parameters)
+        dialect = dialect_of(self.connection)
+        rows = f"FROM ({query}) AS marked"
+        self.execute(insert_marker_sql(dialect, self.name, priority, source, "row_key", rows=rows), *parameters)
 
-    def mark_failed(self, source: str, errors: Mapping[str, Exception]) -> None:
-        """Insert or replace each key's marker for a retry. Its ID is a hash, so repeated failures share one marker."""
+    def mark_once(self, priority: Priority, source: str, errors: Mapping[str, Exception | None]) -> None:
+        """Insert or replace each key's marker, with its error. The ID is a hash, so a key keeps one marker."""
         ids = [int(digest((source, key))[:15], 16) for key in errors]
-        self._delete_markers(Priority.FAILED, ids)
-        row = f"('{self.name}', {Priority.FAILED:d}, ?, ?, ?, ?, {clock.now(self.connection)})"
-        texts = [sanitize_error(f"{type(error).__name__}: {error}") for error in errors.values()]
+        self._delete_markers(priority, ids)
+        row = f"('{self.name}', {priority:d}, ?, ?, ?, ?, {clock.now(self.connection)})"
+        texts = [None if each is None else sanitize_error(f"{type(each).__name__}: {each}") for each in errors.values()]
         values = chain.from_iterable(zip(ids, repeat(source), errors, texts))
         columns = "publication, priority, marker_id, source, row_key, error, marked_at"
         self.execute(f"INSERT INTO pillarbox_marker ({columns}) VALUES {', '.join([row] * len(ids))}", *values)
@@ -194,6 +210,10 @@ class Tables:
         if dialect_of(self.connection) is POSTGRES:
             return self.execute(f"{sql} WHERE {_FIND_ON_POSTGRES}", self.name, encode_json(keys))
         return self.execute(f"{sql} WHERE publication = ? AND row_key IN ({placeholders(keys)})", self.name, *keys)
+
+
+def list_publications(connection: Connection, naming: Naming) -> set[str]:
+    return set(execute(connection, naming("SELECT publication FROM pillarbox_publication")).scalars())
 
 
 def first_priority_sql(name: str) -> str:

@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 
 from sqlalchemy import Connection
 
+from pillarbox.core.rows.builder import Builder
+from pillarbox.core.rows.installation import find_missing_triggers, list_obsolete_triggers
+from pillarbox.db.dialects import quote_name
+from pillarbox.db.migrations.triggers import name_prefix
 from pillarbox.db.naming import naming_of
 from pillarbox.db.raw_sql import execute
-from pillarbox.db.triggers import name_prefix
 from pillarbox.errors import StatementRejectedError
 from pillarbox.ops.doctor.checks import check, failed, list_findings, passed, unknown, warned
 from pillarbox.ops.doctor.context import CheckContext, NotApplicableError
 from pillarbox.ops.doctor.report import Evidence
 from pillarbox.ops.doctor.sql import server
 from pillarbox.support.text.i18n import gettext
+from pillarbox.support.text.wording import counted
 
 
 @check(
@@ -22,10 +27,18 @@ from pillarbox.support.text.i18n import gettext
     why=gettext("Without its triggers and a relay that has your code, a copy of your rows becomes outdated."),
 )
 def published_rows(context: CheckContext) -> Iterator[Evidence]:
-    """Report what `pillarbox status` finds about published models. On MySQL, also check the triggers' definers."""
+    """Report what `pillarbox status` finds about published models, and compare their triggers with the declarations.
+
+    That comparison needs `--app` or `manage.py`. On MySQL, also check the triggers' definers.
+    """
     status = context.read_status("publications")
+    for builder in context.builders:
+        yield from context.outbox.query(partial(_check_triggers, builder))
+
     if not status.facts.publications:
-        raise NotApplicableError("no model is published")
+        if not context.builders:
+            raise NotApplicableError("no model is published")
+        return
 
     findings = list_findings(status, "triggers-missing", "rows-waiting", "rows-failing")
     for finding in findings:
@@ -38,6 +51,15 @@ def published_rows(context: CheckContext) -> Iterator[Evidence]:
         yield from context.outbox.query(_check_definers, privilege="SELECT ON mysql.*")
 
 
+def _check_triggers(builder: Builder, connection: Connection) -> list[Evidence]:
+    install = "Run `manage.py migrate`, or `pillarbox --app MODULE:NAME init`."
+    if error := find_missing_triggers(builder, connection):
+        return [failed(error.message, install)]
+    if obsolete := list_obsolete_triggers(builder, connection):
+        return [failed(f"{builder.name} has {counted(len(obsolete), 'outdated trigger')}", install)]
+    return [passed(f"{builder.name} lacks no trigger on an existing table")]
+
+
 def _check_definers(connection: Connection) -> list[Evidence]:
     """A trigger runs as its definer. If that user is dropped, each write to the table fails."""
     sql = """
@@ -47,7 +69,7 @@ def _check_definers(connection: Connection) -> list[Evidence]:
     evidence = []
     for definer, database, is_current in execute(connection, sql, name_prefix(naming_of(connection))).all():
         account = server.account_name(connection, definer)
-        grant = f"GRANT SELECT, INSERT, TRIGGER ON {database}.* TO {account};"
+        grant = f"GRANT SELECT, INSERT, TRIGGER ON {quote_name(connection, database)}.* TO {account};"
         try:
             privileges = server.read_privileges(connection, None if is_current else definer, ["pillarbox_marker"])
         except StatementRejectedError:

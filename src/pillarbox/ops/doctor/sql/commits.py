@@ -30,11 +30,18 @@ _MAX_INBOX_RECORDS: Final = 100
 _MAX_TABLES: Final = 30
 _MAX_PAGES: Final = 500  # Search only this many pages (8 KiB each) at a table's end, where new rows are stored.
 
-_NEWEST_EVENT_PER_AGGREGATE: Final = (
-    "SELECT DISTINCT ON (1, 2) aggregate_type, aggregate_id, age FROM (SELECT id, aggregate_type, aggregate_id,"
-    f" age(xmin) FROM pillarbox_event ORDER BY id DESC LIMIT {SAMPLE_SIZE}) e WHERE aggregate_id IS NOT NULL"
-    " ORDER BY 1, 2, id DESC"
-)
+# The event of a published row is added after the row's commit, by design.
+_NEWEST_EVENT_PER_AGGREGATE: Final = f"""
+    SELECT DISTINCT ON (1, 2) aggregate_type, aggregate_id, age, EXISTS (
+        SELECT FROM pillarbox_publication JOIN pillarbox_ledger l USING (publication)
+        WHERE l.row_key = e.aggregate_id COLLATE "C" AND l.event_id = CAST(e.event_id AS text) COLLATE "C"
+    )
+    FROM (
+        SELECT id, event_id, aggregate_type, aggregate_id, age(xmin) FROM pillarbox_event
+        ORDER BY id DESC LIMIT {SAMPLE_SIZE}
+    ) e
+    WHERE aggregate_id IS NOT NULL ORDER BY 1, 2, id DESC
+"""
 _BUSINESS_TABLES: Final = (
     "SELECT relid::regclass::text, has_table_privilege(relid, 'SELECT') FROM pg_stat_user_tables"
     " WHERE has_schema_privilege(schemaname, 'USAGE') AND schemaname !~ '^pg_temp'"
@@ -66,8 +73,9 @@ class AggregateComparison(NamedTuple):
 def compare_events_with_rows(connection: Connection, tables: Mapping[str, str]) -> list[AggregateComparison]:
     """Compare the newest events with their aggregates' rows. `tables` maps aggregate types to table names."""
     event_ages: dict[str, dict[str, int]] = {}
-    for aggregate_type, aggregate_id, age in connection.execute(text(_NEWEST_EVENT_PER_AGGREGATE)):
-        event_ages.setdefault(aggregate_type, {})[aggregate_id] = age
+    for aggregate_type, aggregate_id, age, is_published_row in connection.execute(text(_NEWEST_EVENT_PER_AGGREGATE)):
+        if not is_published_row:
+            event_ages.setdefault(aggregate_type, {})[aggregate_id] = age
 
     all_tables = inspect(connection).get_table_names()
     comparisons = []

@@ -27,9 +27,12 @@ _MAX_CONSUMERS: Final = 20
 
 # PostgreSQL's sequences
 
-# The ID is the last column of a marker's primary key. That of a failed row is a hash, and not from the sequence.
+# The ID is the last column of a marker's primary key. Large IDs are hashes or times, and not from the sequence.
 _HIGHEST_MARKER_ID: Final = f"""
-    SELECT max((SELECT max(marker_id) FROM pillarbox_marker WHERE publication = p.publication AND priority = n))
+    SELECT max((
+        SELECT max(marker_id) FROM pillarbox_marker WHERE publication = p.publication AND priority = n
+        AND marker_id < {2**40}
+    ))
     FROM pillarbox_publication p, generate_series(0, {Priority.FAILED - 1}) n
 """
 

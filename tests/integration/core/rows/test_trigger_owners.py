@@ -1,0 +1,203 @@
+"""A trigger runs with another user's rights. Nobody can borrow them, and writes outlive the user who has migrated."""
+
+import pytest
+from sqlalchemy import Engine, text
+
+from pillarbox import PillarboxError
+from pillarbox.core.rows.installation import install_triggers, require_triggers
+from pillarbox.db.migrations.triggers import drop_triggers, name_prefix
+from pillarbox.db.naming import PLAIN
+from tests.support.databases.accounts import Accounts
+from tests.support.databases.accounts import accounts as accounts
+from tests.support.databases.migrations import on_databases
+from tests.support.outbox.catalog import Brand, Catalog, create_builder
+
+FUNCTIONS = "FROM pg_proc WHERE proname LIKE 'pillarbox%'"
+
+
+def run(engine: Engine, *statements: str) -> None:
+    with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+        for statement in statements:
+            connection.execute(text(statement))
+
+
+def migrate(catalog: Catalog, engine: Engine) -> str:
+    return install_triggers([create_builder(catalog.box, engine)])[0]
+
+
+def remove_triggers(catalog: Catalog) -> None:
+    with catalog.engine.begin() as connection:
+        drop_triggers(connection, PLAIN)
+
+
+def create_owner(accounts: Accounts) -> str:
+    owner = accounts.create("owner")
+    tables = [name for (name,) in accounts.execute("SELECT tablename FROM pg_tables WHERE schemaname = 'public'")]
+    accounts.execute(
+        f"GRANT ALL ON SCHEMA public TO {owner}", *(f"ALTER TABLE {each} OWNER TO {owner}" for each in tables)
+    )
+    return owner
+
+
+@on_databases("postgres")
+def test_a_function_on_another_users_table_runs_none_of_that_users_code(create_catalog, accounts: Accounts) -> None:
+    create_catalog(ignore=[Brand.name])
+    analyst = accounts.create("analyst")
+    accounts.execute(
+        f"CREATE SCHEMA own AUTHORIZATION {analyst}", f"GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA public TO {analyst}"
+    )
+    statements = ["CREATE TABLE own.seen (who text)", "CREATE TYPE own.kind AS ENUM ('1', '2')"]
+    for target in ("json", "jsonb", "text"):
+        body = f"INSERT INTO own.seen VALUES (current_user) RETURNING CAST('1' AS {target})"
+        statements += [
+            f"CREATE FUNCTION own.to_{target}(own.kind) RETURNS {target} LANGUAGE sql AS $$ {body} $$",
+            f"CREATE CAST (own.kind AS {target}) WITH FUNCTION own.to_{target}(own.kind) AS IMPLICIT",
+        ]
+
+    statements.append("CREATE TABLE own.items (id int, product_id int, name own.kind)")
+    for (name,) in accounts.execute(f"SELECT proname {FUNCTIONS}"):
+        writes = "INSERT OR UPDATE OR DELETE ON own.items FOR EACH ROW"
+        statements.append(f"CREATE TRIGGER {name} AFTER {writes} EXECUTE FUNCTION {name}()")
+
+    # The first types stay in this connection's plans, so the later writes take the function's second path.
+    writes = ["INSERT INTO own.items VALUES ('1', '1', '1')", "UPDATE own.items SET id = '2'", "DELETE FROM own.items"]
+    retype = "ALTER TABLE own.items ALTER id TYPE own.kind USING '1', ALTER product_id TYPE own.kind USING '1'"
+    engine = accounts.connect(analyst)
+    run(engine, *statements, *writes, retype, *writes)
+    engine.dispose()
+    run(engine, *writes, "ALTER TABLE own.items DROP id", "INSERT INTO own.items VALUES ('1', '1')")
+
+    assert accounts.execute("SELECT who FROM own.seen") == []
+
+
+@on_databases("postgres")
+def test_the_functions_belong_to_the_tables_owner_and_get_no_default_grants(
+    catalog: Catalog, accounts: Accounts
+) -> None:
+    remove_triggers(catalog)
+    owner, person, anonymous = create_owner(accounts), accounts.create("person"), accounts.create("anon")
+    accounts.execute(
+        f"GRANT {owner} TO {person}",
+        f"ALTER DEFAULT PRIVILEGES FOR ROLE {person} GRANT EXECUTE ON FUNCTIONS TO {anonymous}",
+    )
+    migrate(catalog, accounts.connect(person))
+    accounts.execute(f"REVOKE {owner} FROM {person}")
+
+    privileges = f"SELECT DISTINCT proowner::regrole::text, has_function_privilege('{anonymous}', oid, 'EXECUTE')"
+    assert accounts.execute(f"{privileges} {FUNCTIONS}") == [(owner, False)]
+    run(accounts.connect(owner), "UPDATE products SET name = 'after'")
+    catalog.assert_exact()
+
+
+@on_databases("postgres")
+def test_a_function_whose_owner_cannot_insert_markers_fails_no_write_and_is_repaired(
+    catalog: Catalog, accounts: Accounts
+) -> None:
+    former = accounts.create("former")
+    for (name,) in accounts.execute(f"SELECT proname {FUNCTIONS}"):
+        accounts.execute(f"ALTER FUNCTION {name} OWNER TO {former}")
+
+    catalog.execute("UPDATE products SET name = 'missed'")
+    with pytest.raises(PillarboxError, match="PB-210"):
+        require_triggers(catalog.builder)
+
+    catalog.box.install()
+    accounts.drop(former)
+    catalog.assert_exact()
+
+
+@on_databases("postgres")
+def test_an_outdated_function_of_a_former_user_loses_its_trigger_and_is_reported(
+    catalog: Catalog, accounts: Accounts
+) -> None:
+    remove_triggers(catalog)
+    owner, former = create_owner(accounts), accounts.create("former")
+    name = name_prefix(PLAIN, "products") + "0" * 16
+    accounts.execute(
+        f"CREATE FUNCTION {name}() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'denied'; END $$",
+        f"CREATE TRIGGER {name} AFTER UPDATE ON products FOR EACH ROW EXECUTE FUNCTION {name}()",
+        f"ALTER FUNCTION {name} OWNER TO {former}",
+    )
+    with pytest.raises(PillarboxError, match=f"PB-210.*{name}"):
+        migrate(catalog, accounts.connect(owner))
+
+    catalog.execute("UPDATE products SET name = 'works'")
+    assert "dropped 1" in migrate(catalog, catalog.engine)
+    catalog.assert_exact()
+
+
+@pytest.mark.matrix("each_case_and_database")
+@on_databases("mysql", "mysql57", "mariadb")
+def test_migrating_repairs_the_triggers_of_a_dropped_user(catalog: Catalog, accounts: Accounts) -> None:
+    former = accounts.create("former")
+    accounts.execute(f"GRANT SELECT, INSERT, TRIGGER ON {accounts.database}.* TO {former}")
+    accounts.allow_triggers(former)
+    assert "repaired" in migrate(catalog, accounts.connect(former))
+    assert "changed none" in migrate(catalog, accounts.connect(former))
+
+    accounts.drop(former)
+    assert "repaired" in migrate(catalog, catalog.engine)
+    catalog.execute("UPDATE products SET name = 'works'", "DELETE FROM tags")
+    catalog.assert_exact()
+
+
+@pytest.mark.matrix("each_case")
+@on_databases("mysql", "mariadb")
+@pytest.mark.parametrize("lacking", ["SELECT", "SUPER"])
+def test_a_user_who_cannot_replace_the_triggers_leaves_them_working(
+    catalog: Catalog, accounts: Accounts, lacking: str
+) -> None:
+    user = accounts.create("migrator")
+    accounts.execute(f"GRANT INSERT, TRIGGER ON {accounts.database}.* TO {user}")
+    accounts.execute(*(f"GRANT SELECT ON pillarbox_{table} TO {user}" for table in ("publication", "marker")))
+    if lacking == "SELECT":
+        accounts.allow_triggers(user)
+    else:
+        accounts.execute(f"GRANT SELECT ON {accounts.database}.* TO {user}")
+
+    with pytest.raises(PillarboxError, match=r"PB-210"):
+        migrate(catalog, accounts.connect(user))
+    require_triggers(catalog.builder)
+    catalog.execute("UPDATE products SET name = 'works'", "DELETE FROM reviews")
+    catalog.assert_exact()
+
+
+@on_databases("mariadb")
+@pytest.mark.parametrize("own_privileges", ["USAGE", "SELECT, TRIGGER"])
+def test_privileges_from_a_role_leave_no_trigger_that_fails(
+    catalog: Catalog, accounts: Accounts, own_privileges: str
+) -> None:
+    remove_triggers(catalog)
+    user, role = accounts.create("migrator"), accounts.create("deployers", "ROLE")
+    accounts.execute(
+        f"GRANT ALL ON {accounts.database}.* TO {role}",
+        f"GRANT {own_privileges} ON {accounts.database}.* TO {user}",
+        f"GRANT {role} TO {user}",
+        f"SET DEFAULT ROLE {role} FOR {user}",
+    )
+    accounts.allow_triggers(user)
+    engine = accounts.connect(user)
+
+    if own_privileges != "USAGE":
+        with pytest.raises(PillarboxError, match="PB-210") as refusal:
+            migrate(catalog, engine)
+        catalog.execute("UPDATE products SET name = 'before'")
+        accounts.execute(refusal.value.fix.split("`", 1)[1].rpartition("`")[0])
+        engine.dispose()
+
+    migrate(catalog, engine)
+    assert "changed none" in migrate(catalog, engine)
+    run(engine, "DELETE FROM links")  # The connection has its role again.
+    if own_privileges == "USAGE":
+        accounts.drop(user)
+    catalog.execute("UPDATE products SET name = 'after'")
+    catalog.assert_exact()
+
+
+@on_databases("mysql")
+def test_a_user_who_cannot_see_the_triggers_is_told_that_they_were_not_checked(
+    catalog: Catalog, accounts: Accounts
+) -> None:
+    user = accounts.create("migrator")
+    accounts.execute(f"GRANT SELECT, INSERT ON {accounts.database}.* TO {user}")
+    assert "lacks the TRIGGER privilege" in migrate(catalog, accounts.connect(user))
