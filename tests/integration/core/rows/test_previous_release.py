@@ -1,4 +1,4 @@
-"""Processes of the release whose mixin hooks the ORM write and relay beside today's. The copy ends exact."""
+"""Processes of earlier releases write and relay during and after an upgrade. The copy ends exact."""
 
 import json
 import os
@@ -17,7 +17,7 @@ from tests.support.frameworks.serving import process
 from tests.support.outbox.shop import open_engine
 from tests.support.paths import ROOT
 
-RELEASE = "0a610097c"
+RELEASES = {2: "0a610097c", 3: "2773d9732"}  # By revision. The first has no triggers, and its mixin hooks the ORM.
 MODELS = """
 from django.db import models
 from pillarbox import Event
@@ -44,13 +44,28 @@ for _ in range(400):
         rng.choice(writes)()
     time.sleep(0.01)
 """
+BUSY_WRITER = """
+import itertools, os, time, django
+django.setup()
+from app.models import Product
+
+for stock in itertools.count():  # No other writer uses these rows, so no error is expected.
+    Product(pk=100 + stock % 20, stock=stock).save()
+    Product.objects.filter(pk=100 + (stock + 7) % 20).exclude(pk=100).delete()
+    if os.path.exists("upgraded"):
+        break
+    time.sleep(0.01)
+"""
 
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-@on_databases("postgres", "mysql")
-def test_the_copy_ends_exact_beside_processes_of_the_previous_release(database_url: str, tmp_path: Path) -> None:
-    subprocess.run(["git", "archive", f"--output={tmp_path}/old.tar", RELEASE, "src"], cwd=ROOT, check=True)
+@on_databases("postgres", "mysql", "mariadb")
+@pytest.mark.parametrize("revision", RELEASES)
+def test_the_copy_ends_exact_beside_processes_of_an_earlier_release(
+    database_url: str, tmp_path: Path, revision: int
+) -> None:
+    subprocess.run(["git", "archive", f"--output={tmp_path}/old.tar", RELEASES[revision], "src"], cwd=ROOT, check=True)
     subprocess.run(["tar", "xf", "old.tar"], cwd=tmp_path, check=True)
     (tmp_path / "app").mkdir()
     (tmp_path / "app/models.py").write_text(MODELS)
@@ -75,14 +90,19 @@ def test_the_copy_ends_exact_beside_processes_of_the_previous_release(database_u
 
     subprocess.run([*manage, "makemigrations", "app"], check=True, **old)
     subprocess.run([*manage, "migrate"], check=True, **old)
-    assert query("SELECT MAX(revision) FROM pillarbox_revision") == [(2,)]
+    assert query("SELECT MAX(revision) FROM pillarbox_revision") == [(revision,)]
 
     with ExitStack() as stack:
         relays = [stack.enter_context(process([*manage, "pillarbox", "relay"], **old))]
         subprocess.run([sys.executable, "-c", WRITER, "before"], check=True, **old)
+        busy = stack.enter_context(process([sys.executable, "-c", BUSY_WRITER], **old))
+        wait_until(lambda: query("SELECT 1 FROM app_product WHERE id = 100"))
         subprocess.run([*manage, "migrate"], check=True, **new)
         relays.append(stack.enter_context(process([*manage, "pillarbox", "relay"], **new)))
-        subprocess.run([*manage, "pillarbox", "resync"], check=True, **new)
+        if revision == 2:
+            subprocess.run([*manage, "pillarbox", "resync"], check=True, **new)
+        (tmp_path / "upgraded").touch()
+        assert busy.wait(120) == 0
 
         writers = [
             stack.enter_context(process([sys.executable, "-c", WRITER, str(seed)], **release))
@@ -90,7 +110,8 @@ def test_the_copy_ends_exact_beside_processes_of_the_previous_release(database_u
         ]
         assert [writer.wait(120) for writer in writers] == [0, 0, 0]
         waiting = "SELECT 1 FROM pillarbox_marker UNION ALL SELECT 1 FROM pillarbox_ready"
-        subprocess.run([*manage, "pillarbox", "resync", "--all"], check=True, **new)  # The upgrade's last step.
+        if revision == 2:
+            subprocess.run([*manage, "pillarbox", "resync", "--all"], check=True, **new)  # The upgrade's last step.
         wait_until(lambda: not query(waiting))
         assert [relay.poll() for relay in relays] == [None, None]
 
