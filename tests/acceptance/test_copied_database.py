@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import MetaData, NullPool, create_engine, make_url
 
 from pillarbox import Consumer, Received, install, relay_for
-from pillarbox.core.consumer.running import heartbeat
+from pillarbox.core.consumer.threads import heartbeat
 from pillarbox.errors import BrokerMismatchError, PillarboxError
 from pillarbox_lab.proxy import FaultProxy
 from services.access import fresh_database, unique

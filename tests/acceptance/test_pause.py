@@ -16,7 +16,7 @@ from sqlalchemy import Connection, Table, make_url, select, text, update
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from pillarbox import Consumer, Received
-from pillarbox.core.consumer.running import heartbeat
+from pillarbox.core.consumer.threads import heartbeat
 from pillarbox.core.inbox.sql import heartbeats, pauses
 from pillarbox.db.schema import inbox_audit, inbox_consumer
 from pillarbox.db.sql.audit_log import delete_old_entries
@@ -83,7 +83,7 @@ class Service:
 @pytest.fixture(autouse=True)
 def quick_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pillarbox.core.inbox.sql.heartbeats.INTERVAL_SECONDS", 0.1)
-    monkeypatch.setattr("pillarbox.core.consumer.running.heartbeat.WATCH_SECONDS", 0.1)
+    monkeypatch.setattr("pillarbox.core.consumer.threads.heartbeat.WATCH_SECONDS", 0.1)
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session
 from pillarbox import Consumer, Received, RetryPolicy, install
 from pillarbox.core.consumer.background import BackgroundConsumers
 from pillarbox.core.consumer.consumer import runtime_of
-from pillarbox.core.consumer.running.loop import ConsumerLoop
+from pillarbox.core.consumer.threads.loop import ConsumerLoop
 from pillarbox.core.inbox.sql.parking import hash_key
 from pillarbox.db.schema import inbox_hold, inbox_parked
 from pillarbox.errors import HandlerMovedError, RetryLaterError

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import Engine
 
-from pillarbox.core.consumer.running import polling
+from pillarbox.core.consumer.threads import polling
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer import DeliveryConformance, OperationsConformance

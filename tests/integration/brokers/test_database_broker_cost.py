@@ -11,7 +11,7 @@ from sqlalchemy import Connection, Engine, create_engine, event
 
 from pillarbox import Event, Pillarbox, Received
 from pillarbox.brokers.database.sql.topics import Topics
-from pillarbox.core.consumer.running import polling
+from pillarbox.core.consumer.threads import polling
 from services.waiting import wait_until
 from tests.support.databases.listeners import show_direct_statements
 from tests.support.deadlines import FOREVER

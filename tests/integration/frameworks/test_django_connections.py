@@ -158,7 +158,7 @@ from django.core.cache import caches
 from django.db import connection, transaction
 from django.db.backends.signals import connection_created
 from django.utils import timezone, translation
-from pillarbox.core.consumer.running import workers
+from pillarbox.core.consumer.threads import workers
 from pillarbox.core.consumer.scheduling import worker_growth
 from pillarbox.core.consumer.transactions import connection_pool
 from pillarbox.frameworks.django import Consumer

@@ -9,7 +9,7 @@ The modules of this package:
 * `archive` copies events to archive tables, or loads them for the application's own archive function.
 * `inbox_pruner` deletes old inbox records, and the records of completed calls to external services.
 * `inbox_selection` and `redelivery` find out whether the database or the broker can still repeat an event.
-* `inbox_schedule` lets a consumer's processes take turns at pruning. `core/consumer/running/pruning.py` uses it.
+* `inbox_schedule` lets a consumer's processes take turns at pruning. `core/consumer/threads/pruning.py` uses it.
 * `policy` limits the load on the database.
 * `lock` lets only one pruner run at a time.
 """

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import pytest
 
 from pillarbox import install, sqlite_engine
-from pillarbox.core.consumer.coordination.moved_handlers import DeclaredConsumer
 from pillarbox.core.consumer.handlers.registry import HandlerRegistry
+from pillarbox.core.consumer.startup.moved_handlers import DeclaredConsumer
 
 
 def declare(name: str) -> DeclaredConsumer:

@@ -10,7 +10,7 @@ from sqlalchemy.exc import InvalidRequestError
 
 from pillarbox import Consumer, Received
 from pillarbox.core.consumer.handlers.handler_timeout import ThreadInterrupter
-from pillarbox.core.consumer.running import heartbeat
+from pillarbox.core.consumer.threads import heartbeat
 from pillarbox.core.inbox.sql.claims import Claimant
 from pillarbox_lab.conformance.consumer_harness import ConsumerHarness, Thing
 from services.waiting import wait_until

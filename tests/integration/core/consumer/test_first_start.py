@@ -13,7 +13,7 @@ from sqlalchemy import Engine
 
 from pillarbox import Consumer, Received, install
 from pillarbox.brokers.resolved import ResolvedBroker
-from pillarbox.core.consumer.coordination import first_start
+from pillarbox.core.consumer.startup import first_start
 from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.core.retention.redelivery import has_messages_older_than
 from pillarbox.db.connections.consumer_engine import consumer_engine

@@ -11,8 +11,8 @@ from sqlalchemy import NullPool, create_engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Received
-from pillarbox.core.consumer.running import workers
 from pillarbox.core.consumer.scheduling import worker_growth
+from pillarbox.core.consumer.threads import workers
 from pillarbox.core.consumer.transactions import connection_pool, silent_connections
 from pillarbox.core.consumer.transactions.connection_pool import ConnectionPool, OpenConnection
 from pillarbox.db.connections.capacity import count_spare_connections

@@ -19,7 +19,7 @@ from tests.support.deadlines import FOREVER
 def test_process_gives_up_its_partitions_and_rejoins_while_a_handler_without_a_transaction_continues(
     broker: str, postgres_url: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("pillarbox.core.consumer.running.polling.LEAVE_AFTER_SECONDS", 0.3)
+    monkeypatch.setattr("pillarbox.core.consumer.threads.polling.LEAVE_AFTER_SECONDS", 0.3)
     monkeypatch.setattr("pillarbox.support.config.retry.OUTAGE_RETRY", RetryPolicy(base=0.01, cap=0.1))
     engine, url, numbers = consumer_engine(postgres_url), make_url(postgres_url), count()
     request.addfinalizer(engine.dispose)

@@ -16,7 +16,7 @@ import pytest
 from sqlalchemy import create_engine, func, select, text
 
 from pillarbox import Consumer, Event, FailurePolicy, Pillarbox, Received, RetryPolicy
-from pillarbox.core.consumer.coordination import moved_handlers
+from pillarbox.core.consumer.startup import moved_handlers
 from pillarbox.core.inbox.sql import handler_records, pauses
 from pillarbox.db.schema import inbox_event, inbox_event_type, inbox_hold, inbox_parked
 from pillarbox.errors import HandlerMovedError

@@ -22,7 +22,7 @@ from pillarbox.brokers.nats import source as nats_source
 from pillarbox.brokers.nats.subscriptions import read_subscriptions
 from pillarbox.brokers.nats.url import durable_name
 from pillarbox.core.consumer.consumer import runtime_of
-from pillarbox.core.consumer.running.single_fetcher import SingleFetcher
+from pillarbox.core.consumer.threads.single_fetcher import SingleFetcher
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, SourceMissingError

@@ -15,7 +15,7 @@ from sqlalchemy import Engine, make_url
 from pillarbox import Consumer, Received
 from pillarbox.brokers.rabbitmq import takeover
 from pillarbox.brokers.rabbitmq.management_api import open_management_api
-from pillarbox.core.consumer.running.single_fetcher import MAX_LEASE_SECONDS
+from pillarbox.core.consumer.threads.single_fetcher import MAX_LEASE_SECONDS
 from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.core.inbox.sql.fetch_leases import LeaseOwner
 from pillarbox.db.connections.consumer_engine import consumer_engine

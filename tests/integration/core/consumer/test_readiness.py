@@ -14,7 +14,7 @@ from sqlalchemy import Connection
 from pillarbox import Consumer, ConsumerSettings, Received, relay_for
 from pillarbox.cli.relay_group import RelayGroup
 from pillarbox.core.consumer.consumer import runtime_of
-from pillarbox.core.consumer.coordination import monitoring
+from pillarbox.core.consumer.state import monitoring
 from pillarbox.ops.telemetry import consumer as endpoints
 from pillarbox.support.listen_address import ListenAddress
 from pillarbox_lab.proxy import FaultProxy

@@ -13,9 +13,9 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received
 from pillarbox.core.consumer.consumer import runtime_of
-from pillarbox.core.consumer.coordination.lifecycle import RunningConsumer
-from pillarbox.core.consumer.coordination.monitoring import LoopState
-from pillarbox.core.consumer.running import heartbeat
+from pillarbox.core.consumer.state.lifecycle import RunningConsumer
+from pillarbox.core.consumer.state.monitoring import LoopState
+from pillarbox.core.consumer.threads import heartbeat
 from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.schema import inbox_consumer, inbox_hold

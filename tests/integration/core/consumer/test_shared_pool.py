@@ -12,7 +12,7 @@ from tests.support.deadlines import FOREVER
 def test_consumers_with_more_workers_than_the_pool_has_connections_all_make_progress(
     sqlite_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("pillarbox.core.consumer.running.workers.IDLE_EXIT_SECONDS", FOREVER)
+    monkeypatch.setattr("pillarbox.core.consumer.threads.workers.IDLE_EXIT_SECONDS", FOREVER)
     engine = create_engine(sqlite_url, pool_size=2, max_overflow=0, pool_timeout=FOREVER)
     install(engine)
     harness = ConsumerHarness(InMemory(), engine)

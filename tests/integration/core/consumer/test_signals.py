@@ -171,7 +171,7 @@ def test_a_process_that_a_handler_forks_can_be_terminated_immediately(harness: C
 
 QUICK_STOP = """
 import os, signal, threading
-from pillarbox.core.consumer.coordination.lifecycle import shutdown_on_signals
+from pillarbox.core.consumer.state.lifecycle import shutdown_on_signals
 
 forwarded_copy = threading.Timer(0.1, os.kill, (os.getpid(), signal.SIGTERM))
 with shutdown_on_signals(forwarded_copy.start, 60):

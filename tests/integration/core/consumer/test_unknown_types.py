@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Event, Pillarbox, Received, RetryPolicy, event_type
 from pillarbox.core.consumer.consumer import runtime_of
-from pillarbox.core.consumer.running.heartbeat import send_heartbeats
+from pillarbox.core.consumer.threads.heartbeat import send_heartbeats
 from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install

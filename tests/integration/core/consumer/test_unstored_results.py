@@ -9,8 +9,8 @@ import pytest
 from sqlalchemy import NullPool, create_engine, make_url, select
 
 from pillarbox import Consumer, Received, install
-from pillarbox.core.consumer.coordination.lifecycle import RunningConsumer
-from pillarbox.core.consumer.running.workers import JOIN_TIMEOUT_SECONDS
+from pillarbox.core.consumer.state.lifecycle import RunningConsumer
+from pillarbox.core.consumer.threads.workers import JOIN_TIMEOUT_SECONDS
 from pillarbox.core.consumer.transactions import own_statements
 from pillarbox.db.schema import inbox_hold
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing

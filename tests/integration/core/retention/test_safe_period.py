@@ -18,7 +18,7 @@ from pillarbox.brokers.registry import BrokerAdapter
 from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.brokers.subscriptions import Subscription, SubscriptionReport
 from pillarbox.core.consumer.consumer import runtime_of
-from pillarbox.core.consumer.running.pruning import prune_if_due
+from pillarbox.core.consumer.threads.pruning import prune_if_due
 from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.core.retention.inbox_pruner import DAY
 from pillarbox.core.retention.redelivery import Receiver, SafePeriod, UncheckedBroker, find_safe_period, read_receivers

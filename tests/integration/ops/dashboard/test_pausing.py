@@ -27,7 +27,7 @@ def read_pause(engine: Engine) -> pauses.Pause:
 
 def test_the_buttons_pause_and_resume_a_consumer(dashboard: DashboardHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pillarbox.core.inbox.sql.heartbeats.INTERVAL_SECONDS", 0.1)
-    monkeypatch.setattr("pillarbox.core.consumer.running.heartbeat.WATCH_SECONDS", 0.1)
+    monkeypatch.setattr("pillarbox.core.consumer.threads.heartbeat.WATCH_SECONDS", 0.1)
     consumer = dashboard.consumer()
     with consumer.start(60):
         form = dashboard.open("consumers").click("Pause…").assert_text("retention", "idempotency keys")

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 import pytest
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer.running.polling import EMPTY_POLL_ACK_DELAY_SECONDS, MAX_ACK_DELAY_SECONDS, Acknowledger
 from pillarbox.core.consumer.scheduling.jobs import Done
+from pillarbox.core.consumer.threads.polling import EMPTY_POLL_ACK_DELAY_SECONDS, MAX_ACK_DELAY_SECONDS, Acknowledger
 from tests.support.consumer.queue_harness import QueueHarness
 
 

@@ -4,8 +4,8 @@ from datetime import UTC, datetime
 
 from sqlalchemy.exc import IntegrityError
 
-from pillarbox.core.consumer.coordination.monitoring import LoopState, evaluate_health
 from pillarbox.core.consumer.reporting.error_reporting import describe_database_error
+from pillarbox.core.consumer.state.monitoring import LoopState, evaluate_health
 
 KEY = "ann@example.org"
 

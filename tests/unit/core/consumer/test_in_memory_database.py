@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import StaticPool, create_engine
 
 from pillarbox import Consumer, install
-from pillarbox.core.consumer.running import heartbeat
+from pillarbox.core.consumer.threads import heartbeat
 from services.waiting import wait_until
 
 

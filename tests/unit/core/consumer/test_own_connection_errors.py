@@ -3,7 +3,7 @@
 import pytest
 from sqlalchemy import create_engine, event
 
-from pillarbox.core.consumer.running.own_connection import explain_failure
+from pillarbox.core.consumer.startup.own_connection import explain_failure
 from pillarbox.db.outages import is_transient
 from pillarbox.errors import AccessDeniedError
 

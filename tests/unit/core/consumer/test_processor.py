@@ -13,7 +13,6 @@ from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.core.consumer.handlers.registry import DecodedEvent, make_handler
 from pillarbox.core.consumer.parking.poison_detection import CRASHES_BEFORE_DEAD_LETTER, PoisonDetector
 from pillarbox.core.consumer.reporting.error_reporting import DatabaseOutage
-from pillarbox.core.consumer.running.processor import Processor
 from pillarbox.core.consumer.scheduling.jobs import (
     Claim,
     Claimed,
@@ -29,6 +28,7 @@ from pillarbox.core.consumer.scheduling.jobs import (
     WorkerResult,
 )
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
+from pillarbox.core.consumer.threads.processor import Processor
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
 from pillarbox.core.consumer.transactions.inbox_transaction import (
     Applied,

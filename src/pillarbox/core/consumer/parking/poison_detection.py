@@ -21,8 +21,8 @@ from typing import Final
 from sqlalchemy import Connection
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer.coordination.context import ConsumerContext
 from pillarbox.core.consumer.scheduling.jobs import Job, JobOutcome, Park, Postpone
+from pillarbox.core.consumer.state.context import ConsumerContext
 from pillarbox.core.inbox.failures import Failure
 from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.support.text.logs import get_logger

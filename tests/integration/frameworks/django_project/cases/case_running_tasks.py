@@ -11,7 +11,7 @@ from django.test import TransactionTestCase
 from shop.models import Reservation
 
 from pillarbox import FailurePolicy, RetryPolicy
-from pillarbox.core.consumer.coordination import first_start
+from pillarbox.core.consumer.startup import first_start
 from pillarbox.frameworks.django import TaskConsumer, clear_tables
 
 from .case_adding import column

@@ -10,10 +10,10 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from pillarbox.brokers.consuming import ExclusiveSource, IncomingMessage, Source
-from pillarbox.core.consumer.coordination.context import ConsumerContext
-from pillarbox.core.consumer.coordination.work_queue import WorkQueue
 from pillarbox.core.consumer.reporting.error_reporting import DatabaseOutage
 from pillarbox.core.consumer.reporting.stats import ConsumerStats
+from pillarbox.core.consumer.state.context import ConsumerContext
+from pillarbox.core.consumer.state.work_queue import WorkQueue
 from pillarbox.db.outages import is_transient
 from pillarbox.errors import BrokerError
 from pillarbox.support import faultpoints

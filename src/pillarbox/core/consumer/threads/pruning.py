@@ -17,8 +17,8 @@ from uuid import NAMESPACE_OID, uuid5
 
 from sqlalchemy import Engine
 
-from pillarbox.core.consumer.coordination.context import ConsumerContext
-from pillarbox.core.consumer.coordination.monitoring import event_age
+from pillarbox.core.consumer.state.context import ConsumerContext
+from pillarbox.core.consumer.state.monitoring import event_age
 from pillarbox.core.retention.inbox_pruner import InboxPruner, InboxPruneSettings
 from pillarbox.core.retention.redelivery import (
     Receiver,

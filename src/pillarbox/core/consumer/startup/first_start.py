@@ -13,8 +13,8 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from pillarbox.core.consumer.coordination.context import ConsumerContext
 from pillarbox.core.consumer.settings import StartAt
+from pillarbox.core.consumer.state.context import ConsumerContext
 from pillarbox.core.consumer.transactions.shared_connections import SharedConnections
 from pillarbox.core.inbox.sql import handler_records, heartbeats
 from pillarbox.core.inbox.sql.handler_records import HandlerRecords

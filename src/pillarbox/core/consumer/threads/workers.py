@@ -24,14 +24,14 @@ from typing import Final
 from sqlalchemy import Connection
 from sqlalchemy.util import await_only
 
-from pillarbox.core.consumer.coordination.context import ConsumerContext
-from pillarbox.core.consumer.coordination.work_queue import WorkQueue
 from pillarbox.core.consumer.handlers.handler_timeout import HandlerWatchdog, ShutdownInterrupted
 from pillarbox.core.consumer.parking.worker import ParkingWorker
 from pillarbox.core.consumer.reporting.error_reporting import describe_database_error, is_bug
-from pillarbox.core.consumer.running.processor import Processor
 from pillarbox.core.consumer.scheduling.jobs import Crashed, Job, NotAttempted, Postpone, WorkerResult
 from pillarbox.core.consumer.scheduling.worker_limits import divide_pool
+from pillarbox.core.consumer.state.context import ConsumerContext
+from pillarbox.core.consumer.state.work_queue import WorkQueue
+from pillarbox.core.consumer.threads.processor import Processor
 from pillarbox.core.consumer.transactions.connection_pool import Borrower
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection, NextEvent
 from pillarbox.core.consumer.transactions.own_statements import ParkingConnection

@@ -22,12 +22,12 @@ from typing import Final, TypeVar
 
 from sqlalchemy import Connection
 
-from pillarbox.core.consumer.coordination.context import WATCH_SECONDS, ConsumerContext
-from pillarbox.core.consumer.coordination.monitoring import LoopState, event_age
-from pillarbox.core.consumer.coordination.moved_handlers import digest_handlers
 from pillarbox.core.consumer.reporting.error_reporting import is_from_server
 from pillarbox.core.consumer.scheduling.sharing import find_max_offer_age
 from pillarbox.core.consumer.settings import FailurePolicy
+from pillarbox.core.consumer.startup.moved_handlers import digest_handlers
+from pillarbox.core.consumer.state.context import WATCH_SECONDS, ConsumerContext
+from pillarbox.core.consumer.state.monitoring import LoopState, event_age
 from pillarbox.core.inbox.sql import heartbeats, pauses
 from pillarbox.core.inbox.sql.claims import find_holds_and_pauses
 from pillarbox.core.inbox.sql.own_schema import find_inbox_table

@@ -9,14 +9,14 @@ from math import inf
 from typing import Final
 
 from pillarbox.brokers.resolved import ResolvedBroker
-from pillarbox.core.consumer.coordination.gap_log import InboxGapLog
-from pillarbox.core.consumer.coordination.lifecycle import Flag
-from pillarbox.core.consumer.coordination.monitoring import Instruments, LoopState
-from pillarbox.core.consumer.coordination.unknown_types import UnknownTypes
 from pillarbox.core.consumer.handlers.registry import HandlerRegistry
 from pillarbox.core.consumer.reporting.error_reporting import InternalErrors, is_bug
 from pillarbox.core.consumer.reporting.stats import ConsumerStats
 from pillarbox.core.consumer.settings import FailurePolicy
+from pillarbox.core.consumer.state.gap_log import InboxGapLog
+from pillarbox.core.consumer.state.lifecycle import Flag
+from pillarbox.core.consumer.state.monitoring import Instruments, LoopState
+from pillarbox.core.consumer.state.unknown_types import UnknownTypes
 from pillarbox.core.consumer.transactions.handler_sessions import HandlerSessions
 from pillarbox.core.inbox.reserved_records import reserve_name
 from pillarbox.core.inbox.sql.pauses import Pause

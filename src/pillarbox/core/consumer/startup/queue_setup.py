@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from pillarbox.brokers.queues import QUEUE_PREFIX, ConsumerQueue, QueueReport, log_change
 from pillarbox.brokers.registry import BrokerAdapter
 from pillarbox.brokers.resolved import ResolvedBroker
-from pillarbox.core.consumer.coordination.context import ConsumerContext
+from pillarbox.core.consumer.state.context import ConsumerContext
 from pillarbox.errors import PillarboxError
 from pillarbox.support.config.consumer import ConsumerSettings
 

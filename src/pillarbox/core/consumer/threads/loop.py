@@ -12,17 +12,11 @@ from math import inf
 from typing import Final
 
 from pillarbox.brokers.consuming import Source
-from pillarbox.core.consumer.coordination.context import ConsumerContext
-from pillarbox.core.consumer.coordination.monitoring import LoopState
-from pillarbox.core.consumer.coordination.work_queue import WorkQueue
 from pillarbox.core.consumer.handlers.handler_timeout import HandlerWatchdog, ShutdownInterrupted
 from pillarbox.core.consumer.parking.claiming import HoldClaimer, LeaseRenewer
 from pillarbox.core.consumer.parking.poison_detection import PoisonDetector
 from pillarbox.core.consumer.parking.worker import ParkingWorker
 from pillarbox.core.consumer.reporting.error_reporting import DatabaseOutage
-from pillarbox.core.consumer.running.polling import Poller
-from pillarbox.core.consumer.running.processor import Processor
-from pillarbox.core.consumer.running.workers import AsyncWorkers, ThreadWorkers
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
 from pillarbox.core.consumer.scheduling.worker_limits import DEFAULT_THREADS, DEFAULT_WORKERS, choose_limits
 from pillarbox.core.consumer.settings import (
@@ -30,6 +24,12 @@ from pillarbox.core.consumer.settings import (
     buffer_capacity,
     choose_batch,
 )
+from pillarbox.core.consumer.state.context import ConsumerContext
+from pillarbox.core.consumer.state.monitoring import LoopState
+from pillarbox.core.consumer.state.work_queue import WorkQueue
+from pillarbox.core.consumer.threads.polling import Poller
+from pillarbox.core.consumer.threads.processor import Processor
+from pillarbox.core.consumer.threads.workers import AsyncWorkers, ThreadWorkers
 from pillarbox.core.consumer.transactions.shared_connections import AsyncSharedConnections, SharedConnections
 from pillarbox.core.inbox.sql.claims import Claimant
 from pillarbox.db.connections.pooler import leads_to_pooler

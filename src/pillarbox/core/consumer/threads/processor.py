@@ -10,7 +10,6 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from pillarbox.core.consumer.coordination.context import ConsumerContext
 from pillarbox.core.consumer.handlers.registry import (
     DecodedEvent,
     Unhandled,
@@ -30,6 +29,7 @@ from pillarbox.core.consumer.scheduling.jobs import (
     WaitForDatabase,
     WorkerResult,
 )
+from pillarbox.core.consumer.state.context import ConsumerContext
 from pillarbox.core.consumer.transactions.inbox_connection import InboxConnection
 from pillarbox.core.consumer.transactions.inbox_transaction import (
     Applied,

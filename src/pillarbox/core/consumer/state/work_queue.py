@@ -18,8 +18,6 @@ from math import inf
 from typing import Final
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer.coordination.context import ConsumerContext
-from pillarbox.core.consumer.coordination.monitoring import LoopState
 from pillarbox.core.consumer.scheduling.backlogs import ParkedCapacity
 from pillarbox.core.consumer.scheduling.jobs import (
     Arrived,
@@ -39,6 +37,8 @@ from pillarbox.core.consumer.scheduling.run_policy import STALL_SECONDS, RunPoli
 from pillarbox.core.consumer.scheduling.sharing import Sharing
 from pillarbox.core.consumer.scheduling.worker_limits import Limits
 from pillarbox.core.consumer.scheduling.workflow import Workflow
+from pillarbox.core.consumer.state.context import ConsumerContext
+from pillarbox.core.consumer.state.monitoring import LoopState
 from pillarbox.events.message import TYPE
 from pillarbox.support import faultpoints
 

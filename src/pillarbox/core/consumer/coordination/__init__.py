@@ -1,1 +1,0 @@
-"""The objects that a consumer's threads share: the work queue, the stop and pause flags, and the health state."""

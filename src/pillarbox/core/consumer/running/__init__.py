@@ -1,1 +1,0 @@
-"""The threads of a running consumer, which poll the broker, run the handlers, send heartbeats and prune the inbox."""
