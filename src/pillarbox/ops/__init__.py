@@ -5,5 +5,14 @@ The CLI, the dashboard and the metrics all use this package, so they always repo
 
 from pillarbox.core.retention.sql.archive import ArchivedEvent
 from pillarbox.ops.repair.dead_letters import AuditRecord, DeadLetter, DeadLetterDetails, DeadLetters
+from pillarbox.ops.search.event_status import EventStatus, event_status
 
-__all__ = ["ArchivedEvent", "AuditRecord", "DeadLetter", "DeadLetterDetails", "DeadLetters"]
+__all__ = [
+    "ArchivedEvent",
+    "AuditRecord",
+    "DeadLetter",
+    "DeadLetterDetails",
+    "DeadLetters",
+    "EventStatus",
+    "event_status",
+]

@@ -41,6 +41,7 @@ from pillarbox.effects import Effects
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.message import Message
 from pillarbox.frameworks import celery
+from pillarbox.ops import event_status
 from pillarbox.ops.dashboard import Dashboard
 from pillarbox.ops.dashboard.screens import SCREENS
 from pillarbox.ops.doctor.sql import tables
@@ -326,6 +327,7 @@ class Scenario:
             self._run_command(f"failures show {failed}")
         for traced in (event_id("SENT"), event_id("HELD"), parked_event_id(3)):
             self._run_command(f"trace {traced}", exit_code=1)
+            assert event_status(self._url, traced).is_known
 
     def _open_dashboard(self) -> None:
         pages = [name for name in SCREENS if name not in ("event", "doctor", "ghosts", "runbook")]

@@ -10,7 +10,7 @@ from typer.main import get_command
 
 from pillarbox.cli import main
 from pillarbox.cli.app import make_app
-from pillarbox.support.text.commands import OPTIONS, adapt_commands
+from pillarbox.support.text.commands import OPTIONS, WITH_APPLICATION, adapt_commands, running_as, selecting_outbox
 
 SELECTING = ("--config", "--database", "--outbox", "--table-prefix")
 
@@ -61,3 +61,14 @@ def test_a_password_is_not_repeated(capsys: pytest.CaptureFixture[str]) -> None:
     output = run(capsys, "relay", "--batch", "0", "--database", "postgresql://app:s3cret@127.0.0.1:1/shop")
     assert "config show --database 'postgresql://app:***@127.0.0.1:1/shop'" in output
     assert "s3cret" not in output
+
+
+def test_a_command_that_needs_the_application_names_it_if_it_is_known() -> None:
+    assert adapt_commands(f"{WITH_APPLICATION} init") == "pillarbox --app MODULE:NAME init"
+    with running_as("pillarbox --app shop:box"):
+        assert adapt_commands(f"{WITH_APPLICATION} init") == "pillarbox --app shop:box init"
+
+
+def test_the_page_of_one_outbox_selects_no_other_outbox() -> None:
+    with running_as("pillarbox", (("--outbox", "eu"), ("--outbox", "us"))), selecting_outbox("us"):
+        assert adapt_commands("pillarbox status") == "pillarbox status --outbox us"

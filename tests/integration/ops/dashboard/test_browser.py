@@ -388,7 +388,7 @@ def test_repairs_are_finished_in_the_browser(
     def send(**fields: str) -> None:
         for name, value in {"reason": "checked", **fields}.items():
             page.fill(f"[name={name}]", value)
-        page.click("form[method=post] button >> nth=0")
+        page.click("form[method=post] .fields button >> nth=0")
         page.wait_for_url(re.compile("done="))
 
     numbers = iter(range(100))

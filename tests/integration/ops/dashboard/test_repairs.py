@@ -1,15 +1,28 @@
 """An operator finishes each repair in the dashboard, whose pages and audit log state only what is true."""
 
+from contextlib import closing
+from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
+from starlette.testclient import TestClient
 
 from pillarbox import Event, Outbox
+from pillarbox.core.inbox.sql import heartbeats
+from pillarbox.db.markers import Priority
 from pillarbox.effects import Effects
 from pillarbox.effects.calls import idempotency_key
+from pillarbox.errors import DatabaseError
+from pillarbox.ops import event_status
+from pillarbox.ops.dashboard import DashboardOptions, User
+from pillarbox.ops.dashboard.site import Site
+from pillarbox.ops.dashboard.standalone import TokenLogin
+from pillarbox.ops.status.monitor import Monitor
+from pillarbox.support.config import Config
+from pillarbox.support.text.commands import running_as
 from tests.support.cli.processes import Inline
 from tests.support.cli.shop import Shop, parked_event
-from tests.support.ops.dashboard import DashboardHarness
+from tests.support.ops.dashboard import SECRET, DashboardHarness
 from tests.support.ops.failing_shop import FailingShop
 from tests.support.servers.rabbitmq_management import with_api
 
@@ -56,6 +69,7 @@ def test_an_operator_replays_discards_and_resolves(
         page.go("failures").click("Replay…").send().assert_text("the consumer handled it")
         shop.assert_repaired()
 
+    assert event_status(inbox_url, shop.payment_id).consumers == {shop.consumer.name: "handled"}
     assert "Correct the result" not in page.go(f"event?id={shop.payment_id}").text
     assert page.go("log").text.count("Corrected the result of an effect") == 1
 
@@ -219,3 +233,60 @@ def test_a_shortened_list_says_how_many_there_are_and_suggests_a_command_for_the
 
     page.assert_text("the first 50 of 53", "the first 20 of 23", f"--limit 1000 --inbox {inbox.database}")
     page.click("Discard…").assert_text("the first 8 of 23")
+
+
+def test_the_standalone_dashboard_repeats_the_options_of_its_command(dashboard: DashboardHarness) -> None:
+    dashboard.shop.park(parked_event("first", "a", "KeyError"))
+    paths: list[str] = []
+    with closing(Site(Config(database=dashboard.shop.database), DashboardOptions(), SECRET)) as site:
+        with running_as("pillarbox --app shop:box", (("--outbox", "eu"),)):
+            application = TokenLogin(site, User("ann", "operator"), paths.append, 60)
+
+        page = TestClient(application, "http://localhost").get(paths[0])
+
+    assert "pillarbox --app shop:box failures list --outbox eu --consumer stock" in page.text
+
+
+def test_many_failing_rows_are_counted_and_mentioned_under_failures(dashboard: DashboardHarness) -> None:
+    dashboard.shop.execute("INSERT INTO pillarbox_publication (publication) VALUES ('products')")
+    markers = ", ".join(
+        f"('products', {Priority.FAILED:d}, {n}, '', {n}, 'KeyError', '2026-01-01')" for n in range(150)
+    )
+    columns = "publication, priority, marker_id, source, row_key, error, marked_at"
+    dashboard.shop.execute(f"INSERT INTO pillarbox_marker ({columns}) VALUES {markers}")
+
+    for screen in ("now", "failures"):
+        assert "No failed events" not in dashboard.open(screen).assert_text("at least 100 of the rows of products").text
+
+
+def test_a_consumer_is_not_reported_as_down_for_the_time_of_a_database_outage(
+    dashboard: DashboardHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def list_down() -> list[str]:
+        return sorted(finding.subject for finding in monitor.status().findings if finding.cause == "consumer-down")
+
+    def refuse(*arguments: object) -> None:
+        raise DatabaseError("The server is down.")
+
+    with dashboard.engine.begin() as connection:
+        for name in ("live", "dead"):
+            heartbeats.write(connection, name, name, heartbeats.Report(sources=["orders"]))
+
+    now = [0.0]
+    monkeypatch.setattr("pillarbox.ops.status.monitor.time", SimpleNamespace(monotonic=lambda: now[0]))
+    monitor = Monitor(dashboard.engine)
+    monitor.status()
+
+    now[0] = 4_000
+    with monkeypatch.context() as outage:
+        outage.setattr("pillarbox.db.clock.read", refuse)
+        with pytest.raises(DatabaseError):
+            monitor.status()
+    for name, age in (("live", "-1 hour"), ("dead", "-1 day")):
+        dashboard.shop.execute(
+            f"UPDATE pillarbox_inbox_consumer SET seen_at = datetime('now', '{age}') WHERE consumer = '{name}'"
+        )
+
+    assert list_down() == ["dead"]
+    now[0] += 21
+    assert list_down() == ["dead", "live"]

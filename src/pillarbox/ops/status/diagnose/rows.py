@@ -8,7 +8,7 @@ from typing import Final
 from pillarbox.ops.sql.findings import Finding
 from pillarbox.ops.sql.publications import MAX_FAILURES, PublicationFacts
 from pillarbox.ops.sql.snapshot import Facts
-from pillarbox.support.text.commands import quote_arguments
+from pillarbox.support.text.commands import WITH_APPLICATION, quote_arguments
 from pillarbox.support.text.i18n import gettext
 
 _LATE_SECONDS: Final = 60.0
@@ -23,10 +23,11 @@ def check_publications(facts: Facts) -> Iterator[Finding]:
         if publication.failures:
             count = len(publication.failures)
             examples = [f"pk={key}: {error}" for key, error in publication.failures.items()][:_MAX_EXAMPLES]
+            number = count if count < MAX_FAILURES else gettext("at least {n:,}", n=count)
             yield Finding(
                 cause="rows-failing",
                 severity="critical",
-                title=gettext("The events of some rows of {name} cannot be built", name=publication.name),
+                title=gettext("No event can be built for {n} of the rows of {name}", n=number, name=publication.name),
                 advice=gettext("Correct `to_event` or the rows. They are retried, and other rows do not wait."),
                 commands=[],
                 evidence=examples,
@@ -46,8 +47,8 @@ def _check_builder(facts: Facts, publication: PublicationFacts) -> Iterator[Find
             cause="triggers-missing",
             severity="critical",
             title=gettext("{name} is not published, because triggers are missing", name=name),
-            advice=gettext("Run `init` with --app, or Django's `migrate`. The missed changes are then published."),
-            commands=[],
+            advice=gettext("Run this command, or Django's `migrate`. The missed changes are then published."),
+            commands=[f"{WITH_APPLICATION} init"],
             evidence=[publication.problem],
             subject=name,
         )

@@ -135,7 +135,8 @@ class Admin(TransactionTestCase):
 
         def act(url, **fields):
             form = urlencode({"ticket": read_ticket(operator, DASHBOARD + url), "reason": "test", **fields})
-            return operator.post(DASHBOARD + url, form, "application/x-www-form-urlencoded", follow=True)
+            response = operator.post(DASHBOARD + url, form, "application/x-www-form-urlencoded")
+            return operator.get(urljoin(DASHBOARD, response["Location"])) if response.status_code == 303 else response
 
         operator, engine = log_in("operate_dashboard"), engines.standalone_engine("default")
         replayed, discarded = add_dead_letter(), add_dead_letter()
