@@ -24,6 +24,7 @@ class PublicationFacts(NamedTuple):
         problem: Why that process refuses to build its events, or an empty string.
         oldest: When the oldest live change without an event was made, or when an unfinished check last advanced.
         failures: The error for each failing key.
+        failing_since: When the first of those keys began to fail.
     """
 
     name: str
@@ -31,6 +32,7 @@ class PublicationFacts(NamedTuple):
     problem: str
     oldest: datetime | None
     failures: dict[str, str]
+    failing_since: datetime | None = None
 
 
 def read_publications(connection: Connection) -> list[PublicationFacts]:
@@ -47,13 +49,15 @@ def read_publications(connection: Connection) -> list[PublicationFacts]:
             for priority in (Priority.LIVE, Priority.CHECK)
         ]
         oldest = min(filter(None, times), default=None)
-        failed = markers.add_columns(marker.row_key, marker.error).where(marker.priority == Priority.FAILED.value)
+        query = markers.add_columns(*marker["row_key", "error", "marked_at"]).limit(MAX_FAILURES)
+        failed = connection.execute(query.where(marker.priority == Priority.FAILED.value)).all()
         publication = PublicationFacts(
             name=row.publication,
             seen_at=row.seen_at and aware(row.seen_at),
             problem=row.problem or "",
             oldest=oldest and aware(oldest),
-            failures={each.row_key: each.error for each in connection.execute(failed.limit(MAX_FAILURES))},
+            failures={each.row_key: each.error for each in failed},
+            failing_since=min((aware(each.marked_at) for each in failed), default=None),
         )
         publications.append(publication)
 

@@ -48,6 +48,20 @@ def test_resync_reports_and_repairs_what_no_trigger_has_seen(catalog: Catalog, r
     assert "Choose from products" in run("resync", "product").err
 
 
+def test_an_acknowledgment_outlasts_retries_but_does_not_cover_rows_that_fail_later(catalog: Catalog, run: Run) -> None:
+    def is_acknowledged_after(statement: str) -> bool:
+        catalog.execute(statement)
+        run("relay", "--until-empty")
+        return "harmless" in read_findings(run).get("rows-failing", "")
+
+    assert not is_acknowledged_after("UPDATE products SET name = 'invalid' WHERE id = 1")
+    assert run("ack", "rows-failing", "--reason", "harmless").code == 0
+    assert is_acknowledged_after("UPDATE products SET name = 'table' WHERE id = 2")
+    assert not is_acknowledged_after("UPDATE products SET name = 'valid' WHERE id = 1")
+    assert not is_acknowledged_after("UPDATE products SET name = 'invalid' WHERE id = 2")
+    assert "rows-failing" in read_findings(run)
+
+
 @on_databases("sqlite")
 def test_status_names_a_failing_row_and_a_scheduled_relay_fails(catalog: Catalog, run: Run) -> None:
     catalog.execute("UPDATE products SET name = CASE WHEN id = 1 THEN 'invalid' ELSE 'table' END")

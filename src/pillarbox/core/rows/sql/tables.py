@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import chain, repeat
 from typing import Any, Final, NamedTuple
 
@@ -53,6 +53,7 @@ class Tables:
     connection: Connection
     naming: Naming
     name: str
+    _failed_at: dict[int, Any] = field(default_factory=dict)  # A row that fails again keeps the time of its marker.
 
     def execute(self, sql: str, *parameters: object) -> Any:
         return execute(self.connection, self.naming(sql), *parameters)
@@ -133,9 +134,9 @@ class Tables:
         """Insert or replace each key's marker, with its error. The ID is a hash, so a key keeps one marker."""
         ids = [int(digest((source, key))[:15], 16) for key in errors]
         self._delete_markers(priority, ids)
-        row = f"('{self.name}', {priority:d}, ?, ?, ?, ?, {clock.now(self.connection)})"
+        row = f"('{self.name}', {priority:d}, ?, ?, ?, ?, COALESCE(?, {clock.now(self.connection)}))"
         texts = [None if each is None else sanitize_error(f"{type(each).__name__}: {each}") for each in errors.values()]
-        values = chain.from_iterable(zip(ids, repeat(source), errors, texts))
+        values = chain.from_iterable(zip(ids, repeat(source), errors, texts, map(self._failed_at.get, ids)))
         columns = "publication, priority, marker_id, source, row_key, error, marked_at"
         self.execute(f"INSERT INTO pillarbox_marker ({columns}) VALUES {', '.join([row] * len(ids))}", *values)
 
@@ -143,6 +144,9 @@ class Tables:
         """Delete the first committed markers after this ID. Return the ID, the source and the key of each."""
         sql = f"SELECT marker_id, source, row_key FROM pillarbox_marker WHERE {self._where(priority)}"
         markers = fetch(self.connection, self.naming(f"{sql} AND marker_id > {after} ORDER BY marker_id LIMIT {limit}"))
+        if markers and priority is Priority.FAILED:
+            times = f"SELECT marker_id, marked_at FROM pillarbox_marker WHERE {self._where(priority)} AND marker_id"
+            self._failed_at.update(self.execute(f"{times} BETWEEN ? AND ?", markers[0][0], markers[-1][0]).all())
         if markers:
             self._delete_markers(priority, [marker[0] for marker in markers])
         return markers

@@ -31,6 +31,7 @@ def check_publications(facts: Facts) -> Iterator[Finding]:
                 advice=gettext("Correct `to_event` or the rows. They are retried, and other rows do not wait."),
                 commands=[],
                 evidence=examples,
+                since=publication.failing_since,
                 events=count if count < MAX_FAILURES else None,
                 subject=publication.name,
             )
