@@ -139,7 +139,7 @@ class Processor:
             has_expired = context.clock.monotonic() - claim.renewed_at >= context.settings.lease
             if claim.is_lost or (has_expired and not job.atomic):
                 return Park()  # Release the claim unused. Another process may be running this event, or an earlier one.
-        elif job.atomic:  # The parking worker has already screened the holds of any other job.
+        elif job.atomic:  # The parking worker has already looked for the holds of any other job.
             event.hold_hashes = job.list_hold_hashes(event.event_id)
 
         if parked:
