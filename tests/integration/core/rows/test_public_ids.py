@@ -320,3 +320,9 @@ def test_a_row_is_hidden_before_a_row_of_the_same_batch_takes_its_id(create_item
     items = create_items()
     items.execute("INSERT INTO items VALUES (3, 'A', 3)", "UPDATE items SET stock = -1 WHERE id = 1")
     items.assert_exact()
+
+
+@on_databases("sqlite")
+def test_without_a_public_id_an_events_own_ordering_key_wins(create_items: Callable) -> None:
+    items = create_items(copy_key=None, deletion=("id",), key=lambda _: "Tenant")
+    assert {key for key, *_ in items.events()} == {"Tenant"}
