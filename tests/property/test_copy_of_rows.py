@@ -1,4 +1,4 @@
-"""Writers mix ORM calls, raw SQL, related changes, public IDs and rollbacks, and relays die. The copy ends exact."""
+"""Writers mix ORM calls, raw SQL, related changes, ignored columns, public IDs and rollbacks, and relays die."""
 
 import random
 import threading
@@ -33,6 +33,8 @@ def write(session: Session, rng: random.Random) -> None:
         lambda: session.add(rng.choice([Product, Book])(id=key, name=name, brand_id=rng.choice([other, None]))),
         lambda: session.merge(Review(id=other, product_id=key, stars=rng.randrange(3))),
         lambda: session.execute(update(Product).where(Product.id >= key).values(name=name)),
+        lambda: session.execute(update(Product).values(views=Product.views + 1)),
+        lambda: session.execute(update(Product).where(Product.id == key).values(views=other, name=name.upper())),
         lambda: session.execute(text(f"INSERT INTO links VALUES ({key}, {other})")),
         lambda: session.execute(text(f"DELETE FROM links WHERE tag_id = {key}")),
         lambda: session.execute(text(f"UPDATE books SET pages = {other} WHERE id = {key}")),
@@ -50,7 +52,7 @@ def write(session: Session, rng: random.Random) -> None:
 def test_the_copy_is_exact_after_random_writes_and_crashes(
     database_url: str, tmp_path: Path, seed: int, kills: int
 ) -> None:
-    catalog = Catalog(database_url)
+    catalog = Catalog(database_url, ignore=[Product.views])
     items = Items(catalog.engine)
     variables = {"CATALOG": database_url, "PILLARBOX_APP": APP, "PYTHONPATH": python_path(ROOT)}
     stopping = threading.Event()

@@ -54,6 +54,7 @@ class Product(Base):
     id: Mapped[int] = mapped_column(primary_key=True)
     kind: Mapped[str] = mapped_column(String(10), server_default="product")
     name: Mapped[str] = mapped_column(String(50), default="")
+    views: Mapped[int] = mapped_column(server_default="0")  # No event has it.
     brand_id: Mapped[int | None] = mapped_column(ForeignKey("brands.id", ondelete="CASCADE"))
     brand: Mapped[Brand | None] = relationship(lazy="joined")
     tags: Mapped[list[Tag]] = relationship(secondary=links)

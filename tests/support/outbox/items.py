@@ -1,6 +1,7 @@
 """Rows that a copy knows by a public ID. `--app tests.support.outbox.items:box` publishes them beside the catalog."""
 
 import json
+import os
 import random
 from collections import defaultdict
 from collections.abc import Callable
@@ -11,6 +12,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from pillarbox import Event, Pillarbox
 from tests.support.outbox import catalog
+from tests.support.outbox.shop import open_engine
 
 APP = "tests.support.outbox.items:box"
 IDS = "ABCDEF"
@@ -107,6 +109,7 @@ def __getattr__(name: str) -> Pillarbox:
     if name != "box":
         raise AttributeError(name)
 
-    box = catalog.box
+    box = Pillarbox(open_engine(os.environ["CATALOG"]), broker="database", routes=catalog.ROUTES)
+    box.publish(catalog.Product, catalog.to_event, depends_on=catalog.DEPENDS_ON, ignore=[catalog.Product.views])
     box.publish(Item, create_to_event(), key="public_id")
     return box
