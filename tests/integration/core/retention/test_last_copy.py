@@ -408,6 +408,22 @@ def test_the_database_broker_keeps_the_messages_of_a_running_temporary_consumer(
         assert shop.count("pillarbox_broker_message") == 1
 
 
+@pytest.mark.matrix("once")
+@pytest.mark.parametrize("broker", ["redis", "kafka", "rabbitmq", "nats"], indirect=True)
+def test_an_erasure_waits_for_a_consumer_in_another_database(remote_shop: Shop) -> None:
+    shop = remote_shop
+    shop.publish(1)
+    shop.consume(1)
+    shop.publish(1)
+    erase = ("erase", "thing", "1", "--dry-run")
+
+    wait_until(lambda: "may be unread" in shop.run(*erase).err)
+    assert shop.run(*erase, "--cancel-unsent").code == 0
+
+    shop.consume(1)
+    wait_until(lambda: shop.run(*erase).code == 0)
+
+
 def test_pruning_does_not_wait_for_a_consumer_that_has_had_the_events(shop: Shop) -> None:
     shop.publish(21)
     shop.pass_days(8)

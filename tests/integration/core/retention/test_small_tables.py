@@ -1,5 +1,7 @@
 """The tables beside the events and the inbox records keep their rows as long as docs/reference/retention.md says."""
 
+from collections.abc import Iterator
+
 import pytest
 from sqlalchemy import Engine, Table, insert
 
@@ -8,17 +10,14 @@ from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.core.relay.sql.journal import prune_journal
 from pillarbox.core.relay.sql.registration import Registration
 from pillarbox.db import schema
-from tests.integration.core.retention.test_pruning_by_consumers import (
-    add_event,
-    days_ago,
-    read,
-    set_age,
-)
-from tests.integration.core.retention.test_pruning_by_consumers import (
-    sqlite as sqlite,
-)
 from tests.support.cli.fixtures import inline as inline
 from tests.support.cli.processes import Inline
+from tests.support.databases.aging import add_event, days_ago, open_database, read, set_age
+
+
+@pytest.fixture
+def sqlite(sqlite_url: str) -> Iterator[Engine]:
+    yield from open_database(sqlite_url)
 
 
 def add_row(engine: Engine, table: Table, **values: object) -> None:

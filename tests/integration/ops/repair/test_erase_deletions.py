@@ -14,15 +14,6 @@ from pillarbox.core.retention.routes import Route
 from pillarbox.db.markers import ROW, Priority
 from pillarbox.ops.repair.sql import erase as erase_sql
 from services.waiting import wait_until
-from tests.integration.core.retention.test_last_copy import (
-    Shop as RetentionShop,
-)
-from tests.integration.core.retention.test_last_copy import (
-    broker as broker,
-)
-from tests.integration.core.retention.test_last_copy import (
-    remote_shop as remote_shop,
-)
 from tests.support.cli.fixtures import inline as inline
 from tests.support.cli.processes import Finished, Inline
 from tests.support.cli.shop import Shop, parked_event
@@ -174,22 +165,6 @@ def test_a_scheduled_event_can_be_canceled_beside_published_rows(application: Ap
         application.box.add(connection, reminder, available_at=TOMORROW)
 
     assert (application.erase().code, application.erase("--cancel-unsent").code) == (1, 0)
-
-
-@pytest.mark.matrix("once")
-@pytest.mark.parametrize("broker", ["redis", "kafka", "rabbitmq", "nats"], indirect=True)
-def test_an_added_event_waits_for_a_consumer_in_another_database(remote_shop: RetentionShop) -> None:
-    shop = remote_shop
-    shop.publish(1)
-    shop.consume(1)
-    shop.publish(1)
-    erase = ("erase", "thing", "1", "--dry-run")
-
-    wait_until(lambda: "may be unread" in shop.run(*erase).err)
-    assert shop.run(*erase, "--cancel-unsent").code == 0
-
-    shop.consume(1)
-    wait_until(lambda: shop.run(*erase).code == 0)
 
 
 def test_an_added_event_that_has_failed_is_given_up_only_on_request(inline: Inline, sqlite_url: str) -> None:
