@@ -1,5 +1,6 @@
-"""The manual stays short. Details belong in the reference, the internals or the runbooks."""
+"""The documentation stays short. Details belong in the reference, and algorithms beside their code."""
 
+from docs_build.markers import GENERATED_MARK
 from tests.support.paths import ROOT
 
 DOCS = ROOT / "docs"
@@ -24,6 +25,12 @@ def test_the_manual_has_at_most_42000_words() -> None:
     words = count_words_by_page()
     longest = sorted(words, key=words.__getitem__, reverse=True)[:5]
     assert sum(words.values()) <= 42_000, f"Move details to the reference. The longest pages are {longest}."
+
+
+def test_the_english_pages_that_are_not_generated_have_at_most_88000_words() -> None:
+    texts = [page.read_text(encoding="utf-8") for page in DOCS.rglob("*.md") if DOCS / "zh" not in page.parents]
+    words = sum(len(text.split()) for text in texts if not text.startswith(GENERATED_MARK))
+    assert 0 < words <= 88_000, "Remove what another page says, and describe an algorithm beside its code."
 
 
 def test_the_limits_have_at_most_4500_words() -> None:
