@@ -71,9 +71,12 @@ class InvalidQueryError(OperationError, code="PB-079"):
 
 
 class UnsentEventsError(OperationError, code="PB-159"):
-    """An aggregate cannot be erased, because some of its events are not published yet."""
+    """An aggregate cannot be erased, because an event that may delete it from a copy is unfinished."""
 
-    fix = "Wait until they are published, or pass --cancel-unsent so that they are never published."
+    fix = (
+        "Wait for the event, or replay or discard it with `pillarbox failures`. --cancel-unsent cancels scheduled"
+        " events, and gives up on all others unless the outbox publishes rows."
+    )
 
 
 class KafkaConnectUnavailableError(OperationError, code="PB-112"):
