@@ -353,6 +353,7 @@ class Scenario:
         self._run_command("pause mailer --reason test")
         self._run_command("resume mailer")
         self._run_command("retire legacy --reason test --yes")
+        self._query("UPDATE pillarbox_marker SET marked_at = '2999-01-01 00:00:00'")  # `erase` waits for earlier ones.
         self._run_command("erase order key-7001 --yes")
         self._run_command("redirect orders refunds --yes")
 

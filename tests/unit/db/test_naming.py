@@ -30,7 +30,8 @@ def test_no_column_shares_a_name_with_a_prefixed_object(dialect: str) -> None:
     assert not NAMES & {column.name for table in tables for column in table.c}
     script = ddl(dialect, ["outbox"], table_prefix="shop_")
     assert script.replace("pillarbox_shop_", "pillarbox_") == ddl(dialect, ["outbox"])
-    assert script.count("pillarbox_") == script.count("pillarbox_shop_")
+    names = script.replace("starts_with(relname, 'pillarbox_')", "")  # Public grants are revoked for every prefix.
+    assert names.count("pillarbox_") == names.count("pillarbox_shop_")
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,7 @@ from tests.support.databases.revisions import NEXT, add_revisions, read_index_ex
 from tests.support.outbox.shop import open_engine
 from tests.support.paths import ROOT
 
-CHECKSUMS = {1: "867b4dbc64e61d9d", 2: "df2b555260c7217a", 3: "e0b85e8c122fbb85", 4: "a05d1ec6764b6536"}
+CHECKSUMS = {1: "867b4dbc64e61d9d", 2: "df2b555260c7217a", 3: "e0b85e8c122fbb85", 4: "a0697b67ece8e693"}
 """Add an entry for each new revision. Never change the entry of a released one."""
 
 RELEASED_REVISION = 3

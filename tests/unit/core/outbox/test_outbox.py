@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 import zipfile
@@ -187,7 +188,8 @@ class RecordingExecutor:
     def fetch_all(self, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
         assert sql.count("?") == len(parameters)
         self.statements.append((sql, len(parameters)))
-        first = parameters[0] if isinstance(parameters[0], list) else parameters
+        is_postgres_batch = isinstance(parameters[0], bytes)  # The payloads, and a line of JSON for each event.
+        first = [json.loads(line)[0] for line in str(parameters[1]).splitlines()] if is_postgres_batch else parameters
         if "event_id, id" not in sql:
             return [(41, "public")]
         return [(event_id, number, "public") for number, event_id in enumerate(first)]

@@ -21,9 +21,9 @@ from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.core.consumer.scheduling.backlogs import ParkedCapacity
 from pillarbox.core.consumer.scheduling.jobs import (
     Arrived,
-    Change,
     ClaimKind,
     Done,
+    Interruption,
     Job,
     JobOutcome,
     NeedsRecord,
@@ -114,7 +114,7 @@ class WorkQueue:
             now = self._monotonic()
             workflow = self._workflow
             if without_lease := workflow.quick_handlers.list_without_lease(self._policy.batch):
-                workflow.advance_all(without_lease, Change.LEASE_ENDING, now)
+                workflow.advance_all(without_lease, Interruption.LEASE_ENDING, now)
 
             step = self._choose_step(now)
             jobs = [] if step is None else self._policy.start(step, now)
@@ -371,7 +371,7 @@ class WorkQueue:
         self._reviewed_at = now
         workflow = self._workflow
         workflow.claim_long_handlers(now)
-        workflow.advance_all(workflow.quick_handlers.list_expired(now), Change.SCREENING_EXPIRED, now)
+        workflow.advance_all(workflow.quick_handlers.list_expired(now), Interruption.SCREENING_EXPIRED, now)
         workflow.release_waiting_claims(now, release_all=self.closed or self._context.is_paused)
 
         if self.may_start() and not self._is_writer_busy():

@@ -50,7 +50,7 @@ def diagnose_database_error(error: Exception | str) -> Finding:
 def check_copies(facts: Facts) -> Iterator[Finding]:
     """Report each database that relays and consumers refuse, because it may be a copy."""
     for database, reason in facts.copies.items():
-        option = "" if database == facts.database else f" --database {shell_quote(facts.urls.get(database, database))}"
+        options = "" if database == facts.database else f" --database {shell_quote(facts.urls.get(database, database))}"
         yield Finding(
             cause="copied-database",
             severity="critical",
@@ -60,8 +60,8 @@ def check_copies(facts: Facts) -> Iterator[Finding]:
                 " After a move or a failover, stop the old database, and run the second."
             ),
             commands=[
-                f"pillarbox discard-unfinished --reason TEXT --confirm DATABASE{option}",
-                f"pillarbox accept-database --reason TEXT{option}",
+                f"pillarbox discard-unfinished --reason TEXT --confirm DATABASE{options}",
+                f"pillarbox accept-database --reason TEXT{options}",
             ],
             evidence=[reason],
             subject=database,
