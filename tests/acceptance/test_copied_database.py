@@ -162,6 +162,20 @@ def test_staging_never_publishes_to_productions_broker(
     assert len(staging.rows("SELECT 1 FROM pillarbox_receipt")) == 1
 
 
+def test_a_staging_consumer_recognizes_productions_broker_at_another_address(
+    postgres_url: str, kafka_url: str, copy: Copy, inline: Inline
+) -> None:
+    production = Shop.create(postgres_url, kafka_url)
+    with relay_for(postgres_url, kafka_url).running(), create_mailer(postgres_url, "database", []).start(60):
+        wait_until(lambda: production.rows("SELECT 1 FROM pillarbox_state WHERE broker_cluster_id <> ''"))
+    staging = copy(postgres_url)
+    discard_unfinished(inline, staging)
+
+    mailer = create_mailer(staging, kafka_url.replace("127.0.0.1", "localhost"), [], unique("orders"))
+    with pytest.raises(BrokerMismatchError, match="the original uses the same broker"), mailer.start(60):
+        pass
+
+
 def test_a_copied_inbox_takes_no_events_from_productions_broker(
     postgres_url: str, redis_url: str, sqlite_url: str, copy: Copy, inline: Inline
 ) -> None:

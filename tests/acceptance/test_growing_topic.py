@@ -115,7 +115,7 @@ def test_keys_stay_in_their_partitions_until_the_old_events_are_read(catalog: Ca
     catalog.publish_change()
     assert catalog.list_latest_partitions() == {0, 1}
     (command,) = catalog.list_advice()
-    assert command.startswith(f"pillarbox use-partitions --reason TEXT {catalog.topic}")
+    assert command.startswith(f"pillarbox use-partitions --broker URL --reason TEXT {catalog.topic}")
 
     catalog.use_partitions("--timeout", "0.1").assert_stderr(f"{catalog.group} (80)")
     catalog.publish_change()

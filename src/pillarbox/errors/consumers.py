@@ -110,6 +110,7 @@ class StartNotChosenError(InvalidConsumerError, code="PB-083"):
     fix = (
         'Pass start_at="latest" to the consumer to skip the stored events, or start_at="earliest" to handle them.'
         " If the broker already has the consumer's position in a source, it continues there with either value."
+        " After that start, remove the option, or else it applies to later sources too."
     )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import unicodedata
+from collections.abc import Iterable
 from dataclasses import replace
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
@@ -60,7 +61,9 @@ class RowEvents:
             return None
 
         events = read(row, to_event, False), read(row, to_event, True)
-        if attribute not in self._publication.key_attributes or isinstance(value, str):  # Text can change its case.
+        # A text primary key can change its case, so it is the ordering key too, unless `to_event` chooses another.
+        is_own_text = isinstance(value, str) and not _has_other_key(map(_wrap, events), value)
+        if attribute not in self._publication.key_attributes or is_own_text:
             return self._build_with_public_id(key, value, *events)
 
         event, deletion = (self._to_event(key, each) for each in events)
@@ -78,7 +81,7 @@ class RowEvents:
         public_id = str(value)
         ordering_key = fold(public_id)
         event, deletion = map(_wrap, returned)
-        if any(each.key is not None and fold(str(each.key)) != ordering_key for each in (event, deletion)):
+        if _has_other_key((event, deletion), public_id):
             raise UnpublishableWriteError(f"Its ordering key must be its {attribute}.", fix="Remove Event(key=...).")
 
         stored = self._encode(replace(deletion, key=ordering_key)) | {"public_id": public_id}
@@ -186,7 +189,13 @@ def fold(public_id: str) -> str:
 def _names_id(stored: dict[str, Any]) -> bool:
     """Return True if a stored deletion has its public ID anywhere but in its ordering key."""
     others = [*(stored["aggregate"] or ()), *stored["headers"].values()]
-    return stored["public_id"] in others or stored["public_id"].encode() in base64.b64decode(stored["payload"])
+    public_id = stored["public_id"]
+    encoded = msgspec.json.encode(public_id) if "json" in stored["content_type"] else public_id.encode()
+    return public_id in others or encoded in base64.b64decode(stored["payload"])
+
+
+def _has_other_key(events: Iterable[Event[Any]], public_id: str) -> bool:
+    return any(event.key is not None and fold(str(event.key)) != fold(public_id) for event in events)
 
 
 def _wrap(returned: object) -> Event[Any]:

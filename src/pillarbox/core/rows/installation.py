@@ -107,6 +107,9 @@ class _Installer:
             columns = {builder.publication.key, *(trigger.column for trigger in wanted)}
             absent = {column for column in columns if not triggers.has_column(column)}
             possible = [trigger for trigger in wanted if trigger.column not in absent]
+            for trigger in possible:
+                triggers.require_supported(trigger)
+
             work = dict.fromkeys(() if only_add else _names(triggers.find_outdated(possible)), "repaired")
             work |= dict.fromkeys(_names(triggers.find_missing(possible)), "created")
             hidden = _names(possible) - work.keys() - triggers.list_names(builder.name)
@@ -115,6 +118,8 @@ class _Installer:
             if trigger.name in work:
                 with self._step() as triggers:
                     triggers.create(builder.name, trigger)
+                    if work[trigger.name] == "repaired" and triggers.find_outdated([trigger]):
+                        work[trigger.name] = "could not take over"
 
         if not absent:
             with self.begin() as connection:  # This may wait for another installer, so it must not hold MySQL's lock.

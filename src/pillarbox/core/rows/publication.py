@@ -161,6 +161,10 @@ class Publication(ABC):
         try:
             with self.create_deleted_row(key, refuse) as row:
                 return self.declaration.to_event(row, True)
+        except AttributeError as error:  # Only a loaded row has what its own __init__ stores.
+            if getattr(error, "obj", None).__class__ is not self.declaration.model:
+                raise
+            refuse()
         finally:
             if refusals:  # `to_event` may have caught or wrapped the error.
                 raise refusals[0]

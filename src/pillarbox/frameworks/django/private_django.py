@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import lru_cache, partial
+from inspect import unwrap
 from typing import Any, Final
 from uuid import uuid4
 
@@ -68,7 +69,11 @@ def _add_comment(compiler: Any) -> type:
         sql, parameters = compiler.as_sql(self, *arguments, **options)
         return sql and f"{sql} /* {uuid4().hex} */", parameters
 
-    return type(compiler.__name__, (compiler,), {"as_sql": as_sql})
+    def execute_sql(self: Any, *arguments: Any, **options: Any) -> Any:
+        """Skip a cache that wraps this method. It would keep each result under a key that nobody asks for again."""
+        return unwrap(compiler.execute_sql)(self, *arguments, **options)
+
+    return type(compiler.__name__, (compiler,), {"as_sql": as_sql, "execute_sql": execute_sql})
 
 
 class _DefaultManagersCache(dict[str, Any]):

@@ -386,10 +386,12 @@ class _ModelPublication(Publication):
 
     @contextmanager
     def create_deleted_row(self, key: Any, on_read: Callable[..., Any]) -> Iterator[Any]:
-        names = self.key_attributes[:-1]  # "pk" is not a field.
-        row = self._model.from_db(self._alias, names, [key] * len(names))
+        values = [key if field.primary_key else models.DEFERRED for field in self._model._meta.concrete_fields]
+        row = self._model.__new__(self._model)
         row.refresh_from_db = on_read  # Django calls it to load a deferred field.
         with reading_from_primary(), connections[self._alias].execute_wrapper(on_read):
+            Model.__init__(row, *values)  # The model's own __init__ may read fields, to remember their values.
+            row._state.adding, row._state.db = False, self._alias
             yield row
 
 

@@ -84,6 +84,10 @@ def test_a_partitioned_table_ignores_columns_and_a_domain_is_refused(catalog: Ca
     assert not is_marked(catalog, "UPDATE reviews SET stars = 2")
     assert is_marked(catalog, "UPDATE reviews SET product_id = 2")
 
+    catalog.execute("ALTER TABLE reviews ALTER stars TYPE rating")
+    with pytest.raises(PillarboxError, match="stars is a domain"):
+        catalog.box.install()
+
 
 @on_databases("sqlite")
 @pytest.mark.parametrize(

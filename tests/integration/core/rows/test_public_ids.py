@@ -6,15 +6,16 @@ from contextlib import suppress
 from operator import attrgetter
 
 import pytest
-from sqlalchemy import select, text
-from sqlalchemy.orm import object_session
+from sqlalchemy import Column, String, select, text
+from sqlalchemy.orm import DeclarativeBase, object_session
 
-from pillarbox import Event
+from pillarbox import Event, Pillarbox
 from pillarbox.core.rows.changes import fold
 from pillarbox.db.markers import Priority
 from pillarbox.errors import ConfigError
 from pillarbox.ops.sql.publications import read_publications
 from tests.support.databases.migrations import on_databases
+from tests.support.outbox import catalog
 from tests.support.outbox.items import Item, Items, write
 from tests.support.outbox.shop import open_engine
 
@@ -259,6 +260,36 @@ def test_naming_the_primary_key_keeps_the_ordering_keys_and_the_whole_deletion(c
         ("items:1", "item.changed", {"public_id": "C", "stock": 1}),
         ("items:1", "item.deleted", {"id": 1, "public_id": "C"}),
     ]
+
+
+@on_databases("sqlite")
+def test_an_id_that_is_only_a_part_of_another_value_keeps_its_spelling(create_items: Callable) -> None:
+    items = create_items(
+        to_event=lambda item, deleted: Event(
+            {"state": "ABSENT"} if deleted else {}, type="item.changed", key=item.public_id
+        )
+    )
+    assert {key for key, *_ in items.events()} == {"A", "B"}
+
+
+@on_databases("sqlite")
+def test_a_text_primary_key_can_be_named_and_keep_another_ordering_key(database_url: str) -> None:
+    base = type("Base", (DeclarativeBase,), {})
+    columns = {"id": Column(String(9), primary_key=True), "tenant": Column(String(9))}
+    model = type("Row", (base,), {"__tablename__": "rows", **columns})
+    engine = open_engine(database_url)
+    box = Pillarbox(engine, broker="database", routes=catalog.ROUTES)
+    box.publish(model, lambda row, deleted: Event({"deleted": deleted}, type="changed", key=row.tenant), key="id")
+    box.install()
+    base.metadata.create_all(engine)
+
+    for statement in ("INSERT INTO rows VALUES ('01HX', 'Acme')", "DELETE FROM rows"):
+        with engine.begin() as connection:
+            connection.exec_driver_sql(statement)
+        catalog.create_builder(box, engine).build_all()
+    with engine.connect() as connection:
+        assert connection.exec_driver_sql("SELECT event_key FROM pillarbox_event").scalars().all() == ["Acme", "Acme"]
+    engine.dispose()
 
 
 def read_quietly(item: Item) -> object:

@@ -155,8 +155,12 @@ def test_a_user_who_cannot_replace_the_triggers_leaves_them_working(
     else:
         accounts.execute(f"GRANT SELECT ON {accounts.database}.* TO {user}")
 
-    with pytest.raises(PillarboxError, match=r"PB-210"):
-        migrate(catalog, accounts.connect(user))
+    if lacking == "SELECT":
+        with pytest.raises(PillarboxError, match=r"PB-210"):
+            migrate(catalog, accounts.connect(user))
+    else:  # An administrator has installed them.
+        assert "could not take over" in migrate(catalog, accounts.connect(user))
+
     require_triggers(catalog.builder)
     catalog.execute("UPDATE products SET name = 'works'", "DELETE FROM reviews")
     catalog.assert_exact()

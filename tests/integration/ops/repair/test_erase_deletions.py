@@ -11,6 +11,7 @@ import pytest
 from pillarbox import Event, Received, relay_for
 from pillarbox.core.retention.consumer_delays import Delay, Waits
 from pillarbox.core.retention.routes import Route
+from pillarbox.core.rows.background import BackgroundBuilder
 from pillarbox.db.markers import ROW, Priority
 from pillarbox.ops.repair.sql import erase as erase_sql
 from services.waiting import wait_until
@@ -130,6 +131,25 @@ def test_a_slow_marker_delays_the_erasure_only_if_it_may_release_the_stored_dele
     for marker in [(Priority.FAILED, ROW, "2"), (Priority.BACKFILL, ROW, "2")]:
         with marked(*marker):
             assert application.erase("--dry-run").code == 0
+
+
+@on_databases("sqlite")
+def test_without_triggers_a_stored_deletion_must_be_published_first(database_url: str, inline: Inline) -> None:
+    catalog = Catalog(database_url, to_event, key="id", triggers=False, check_every=3600)
+    catalog.execute(f"INSERT INTO products (id, name) VALUES (1, '{ADDRESS}')")
+    BackgroundBuilder([catalog.builder], "relay", catalog.engine).build_all(list(Priority), bool)
+    catalog.execute("DELETE FROM products")
+
+    def erase() -> Finished:
+        relay_for(database_url, "database", retention=None).run(until_empty=True)
+        return inline.run(
+            "erase", "product", "1", "--yes", "--database", database_url, env={"PILLARBOX_BROKER": "database"}
+        )
+
+    assert "still stores the aggregate's deletion" in " ".join(erase().err.split())
+    list(catalog.builder.check())
+    assert "still stores" not in " ".join(erase().err.split())
+    catalog.engine.dispose()
 
 
 @on_databases("sqlite")

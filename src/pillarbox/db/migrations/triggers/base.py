@@ -123,6 +123,9 @@ class Triggers(ABC):
         """Return those that exist, but should be created again. For example, they may run as a former user."""
         return []
 
+    def require_supported(self, trigger: Trigger) -> None:  # noqa: B027 - SQLite supports every table.
+        """Raise PB-210 if the table would make this trigger miss changes or fail writes."""
+
     def changing(self) -> AbstractContextManager[None]:
         """Prepare the connection for `create`, `drop` and `find_outdated`."""
         return nullcontext()
@@ -136,7 +139,10 @@ class Triggers(ABC):
 
     @abstractmethod
     def create(self, publication: str, trigger: Trigger) -> None:
-        """Create or repair a trigger. Raise PB-210 if the server refuses it, or if it would make writes fail."""
+        """Create or repair a trigger. Raise PB-210 if the server refuses it, or if it would make writes fail.
+
+        On MySQL, an existing trigger stays as it is if the server lets only administrators create triggers.
+        """
 
     @abstractmethod
     def drop(self, name: str) -> None: ...

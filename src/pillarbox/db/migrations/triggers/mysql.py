@@ -36,7 +36,7 @@ _SELECT_FOREIGN_KEYS: Final = """
 """
 _OF_TABLE: Final = "WHERE table_schema = DATABASE() AND table_name = ?"
 _SELECT_COLUMNS: Final = (
-    f"SELECT column_name, extra FROM information_schema.columns {_OF_TABLE} ORDER BY ordinal_position"
+    f"SELECT column_name, data_type, extra FROM information_schema.columns {_OF_TABLE} ORDER BY ordinal_position"
 )
 _SELECT_PARTITIONS: Final = f"SELECT DISTINCT partition_name FROM information_schema.partitions {_OF_TABLE}"
 _SELECT_ENGINE_WITHOUT_TRANSACTIONS: Final = f"""
@@ -53,7 +53,7 @@ class MysqlTriggers(Triggers):
     _definer = "CURRENT_USER()"
 
     def has_column(self, column: KeyColumn) -> bool:
-        return column.name.lower() in {name.lower() for name, _ in self._query(_SELECT_COLUMNS, column.table)}
+        return column.name.lower() in {name.lower() for name, *_ in self._query(_SELECT_COLUMNS, column.table)}
 
     def find_missing(self, triggers: Sequence[Trigger]) -> list[Trigger]:
         listed = self.list_names()
@@ -77,6 +77,12 @@ class MysqlTriggers(Triggers):
 
         listed = [trigger for trigger in triggers if trigger.name in bodies]
         return [each for each in listed if not bodies[each.name] or self._compare_sql(each) not in bodies[each.name]]
+
+    def require_supported(self, trigger: Trigger) -> None:
+        table = trigger.column.table
+        for (engine,) in self._query(_SELECT_ENGINE_WITHOUT_TRANSACTIONS, table):
+            fix = f"Run `ALTER TABLE {self._quote(table)} ENGINE=InnoDB`, and migrate again."
+            raise refuse(table, f"{engine} keeps a change whose marker is rolled back.", fix)
 
     def read_state(self, triggers: Sequence[Trigger]) -> set[str]:
         """No catalog shows a TRUNCATE without the PROCESS privilege, so one fact is that a table has rows."""
@@ -137,10 +143,6 @@ class MysqlTriggers(Triggers):
             return  # Another process was faster.
 
         table = self._quote(trigger.column.table)
-        for (engine,) in self._query(_SELECT_ENGINE_WITHOUT_TRANSACTIONS, trigger.column.table):
-            fix = f"Run `ALTER TABLE {table} ENGINE=InnoDB`, and migrate again."
-            raise refuse(trigger.column.table, f"{engine} keeps a change whose marker is rolled back.", fix)
-
         (create,) = trigger.statements
         create = create.replace(_DEFINER, self._definer).replace(_IS_UNCHANGED, self._compare_sql(trigger))
         try:
@@ -155,6 +157,9 @@ class MysqlTriggers(Triggers):
                 self.drop(trigger.name)
             self._run(create, table)
         except DBAPIError as error:
+            needs_administrator = mysql_error_code(error) == _ER_BINLOG_CREATE_ROUTINE_NEED_SUPER
+            if needs_administrator and not self.find_missing([trigger]):
+                return
             raise refuse(trigger.column.table, error.orig, self._advise(error)) from error
 
     def drop(self, name: str) -> None:
@@ -190,14 +195,16 @@ class MysqlTriggers(Triggers):
         columns = self._query(_SELECT_COLUMNS, trigger.column.table)
         ignored = {name.lower() for name in trigger.ignored}
         conditions = []
-        for name, _ in columns:
+        for name, data_type, _ in columns:
             old, new = f"OLD.{self._quote(name)}", f"NEW.{self._quote(name)}"
             if name.lower() in ignored:
                 conditions.append(f"ISNULL({new}) >= 0")
-            else:  # A collation ignores case, and the text of a FLOAT is rounded.
-                conditions.append(f"{old} <=> {new} AND CAST({old} AS BINARY) <=> CAST({new} AS BINARY)")
+            elif data_type in ("float", "double"):  # Their text is rounded.
+                conditions.append(f"{old} <=> {new}")
+            else:  # A collation ignores case.
+                conditions.append(f"CAST({old} AS BINARY) <=> CAST({new} AS BINARY)")
 
-        nulls = ", ".join("NULL" for _, extra in columns if "INVISIBLE" not in extra.upper())
+        nulls = ", ".join("NULL" for *_, extra in columns if "INVISIBLE" not in extra.upper())
         conditions.append(f"({nulls}) NOT IN (SELECT * FROM {self._quote(trigger.column.table)} WHERE FALSE)")
         return " AND ".join(conditions)
 

@@ -128,6 +128,11 @@ class PostgresTriggers(Triggers):
             if self._query(_SELECT_WRONG_OWNER, self._function(trigger.name), self._table(trigger), self._marker)
         ]
 
+    def require_supported(self, trigger: Trigger) -> None:
+        for (column,) in self._query(_SELECT_DOMAINS, self._table(trigger)) if trigger.ignored else ():
+            if column in trigger.ignored:  # The comparison sets it to NULL, which a domain may reject.
+                raise refuse(trigger.column.table, f"the type of {column} is a domain.", "Remove it from ignore.")
+
     def read_state(self, triggers: Sequence[Trigger]) -> set[str]:
         privileges = self._query(
             "SELECT concat(relowner, relacl) FROM pg_class WHERE oid = to_regclass(?)", self._marker
@@ -138,10 +143,6 @@ class PostgresTriggers(Triggers):
     def create(self, publication: str, trigger: Trigger) -> None:
         table = self._table(trigger)
         create_function, create_trigger, enable_trigger = trigger.statements
-        for (column,) in self._query(_SELECT_DOMAINS, table):
-            if column in trigger.ignored:  # The comparison sets it to NULL, which a domain may reject.
-                raise refuse(table, f"the type of {column} is a domain.", "Remove that column from ignore.")
-
         try:
             self._query("SELECT pg_advisory_xact_lock(hashtext(?))", trigger.name)  # Another process may do the same.
             run_statement(self.connection, create_function)

@@ -39,6 +39,7 @@ from pillarbox.db.schema import (
     outbox_event,
     outbox_ledger,
     outbox_marker,
+    outbox_publication,
     outbox_repair,
     sanitize_text,
 )
@@ -253,6 +254,12 @@ class Erasure:
 
     def _require_built(self, transactions: Transactions) -> None:
         """Wait briefly until the earlier changes of published rows have their events."""
+        for name in transactions.read(self._find_stored_without_triggers):
+            raise UnsentEventsError(
+                f"{name} has no triggers, and still stores the aggregate's deletion event.",
+                fix="Delete the row, run `pillarbox resync`, and erase again when the consumers have caught up.",
+            )
+
         find_unbuilt = partial(self._find_unbuilt, until=transactions.read(clock.read))
         deadline = time.monotonic() + _BUILD_SECONDS
         while names := transactions.read(find_unbuilt):
@@ -263,14 +270,23 @@ class Erasure:
                 )
             time.sleep(0.2)
 
+    def _match_stored_deletion(self) -> Any:
+        return outbox_ledger.c.deletion.contains(json.dumps([self.aggregate_type, self.aggregate_id]), autoescape=True)
+
+    def _find_stored_without_triggers(self, connection: Connection) -> list[str]:
+        """No marker shows that such a row is deleted, and the next check would publish its stored deletion."""
+        publication, entry = outbox_publication.c, outbox_ledger.c
+        names = connection.scalars(select(publication.publication).where(publication.trigger_state == "")).all()
+        query = select(entry.publication).where(entry.publication.in_(names), self._match_stored_deletion())
+        return list(connection.scalars(query.limit(1))) if names else []
+
     def _find_unbuilt(self, connection: Connection, until: datetime) -> list[str]:
         """Return the publications to wait for. A marker names no aggregate, so every earlier live one counts."""
         names = [each.name for each in read_publications(connection) if each.oldest and each.oldest <= until]
 
         # Other markers can last for hours. They count only if a stored deletion could write the data back.
         marker, entry = outbox_marker.c, outbox_ledger.c
-        aggregate = json.dumps([self.aggregate_type, self.aggregate_id])
-        is_stored = (entry.publication == marker.publication) & entry.deletion.contains(aggregate, autoescape=True)
+        is_stored = (entry.publication == marker.publication) & self._match_stored_deletion()
         names_a_row = marker.source.in_((ROW, FORCED_ROW)) & marker.priority.in_((Priority.BACKFILL, Priority.FAILED))
         may_concern = (marker.priority != Priority.LIVE) & (~names_a_row | (marker.row_key == entry.row_key))
         return names or list(connection.scalars(select(marker.publication).where(is_stored, may_concern).limit(1)))

@@ -1,0 +1,29 @@
+"""Refuse to consume in a copy of the inbox's database, and in a test system that has the original's broker."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from functools import partial
+
+from pillarbox.brokers.resolved import ResolvedBroker
+from pillarbox.core.consumer.transactions.shared_connections import SharedConnections
+from pillarbox.core.relay.sql.broker_registry import list_names
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.sql.home import read_home, record_home, refuse_brokers
+from pillarbox.errors import CopiedDatabaseError
+
+
+def refuse_copy(broker: ResolvedBroker, connections: SharedConnections) -> None:
+    """Raise CopiedDatabaseError (PB-154) or BrokerMismatchError (PB-155). Otherwise record this database."""
+    if not dialect_of(connections.engine).has_server:
+        return
+
+    addresses = broker.list_addresses()
+    if description := connections.run_sql(partial(record_home, part="inbox", brokers=addresses), writes=True):
+        raise CopiedDatabaseError(description)
+
+    home = connections.run_sql(partial(read_home, part="inbox"), writes=False)
+    if home.refused_brokers and addresses and broker.adapter.publisher:  # Another address may lead to the same broker.
+        with closing(broker.publisher(timeout=20)) as publisher:
+            publisher.open()
+            refuse_brokers(home, list_names([publisher.identity()]))
