@@ -7,6 +7,7 @@ offsets must never change. SQLite is enough, because all databases run the same 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from typing import Any, TypeVar
+from unittest.mock import patch
 
 import pytest
 from sqlalchemy import Connection
@@ -257,9 +258,13 @@ def test_a_change_that_is_reported_during_a_read_causes_another_read(database: D
     parts = used_partitions(member)
     for part in parts:
         part.next_offset = 5
-    database.before["LEFT JOIN"] = lambda: member.mark_changed([part.id for part in parts])
 
-    member.read(parts, 5)
+    def report_and_read(*arguments: Any, **options: Any) -> Any:
+        member.mark_changed([part.id for part in parts])
+        return BrokerDatabase.read(database, *arguments, **options)
+
+    with patch.object(database, "read", report_and_read):
+        member.read(parts, 5)
 
     assert set(member.unread()) == set(parts)
 

@@ -184,6 +184,7 @@ def test_a_relay_that_cannot_list_transactions_warns(outbox: SqlOutbox, caplog: 
         pytest.skip("only MySQL and MariaDB require a privilege")
     user = unique("u")
     outbox.run(f"CREATE USER {user} IDENTIFIED BY 'relay'", f"GRANT SELECT ON pillarbox_meta TO {user}")
+    outbox.run(f"GRANT SELECT, INSERT, UPDATE ON pillarbox_state TO {user}")
     engine = create_own_engine(outbox.engine.url.set(username=user, password="relay"))
     try:
         with closing(SqlStore(engine, relay_id="a", lease=60.0, host="here", version="1.2.3")) as store:
