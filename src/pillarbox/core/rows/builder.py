@@ -110,9 +110,9 @@ class Builder:
         """Return the priorities whose markers can be built now."""
         wanted = set(among)
         with self.read() as tables:
-            found = self._positions.keys() & wanted
-            found |= tables.find_priorities(wanted - found)
-        return {priority for priority in found if _WAITS_FOR.get(priority) not in found}
+            waiting = self._positions.keys() & wanted
+            waiting |= tables.find_priorities(wanted - waiting)
+        return {priority for priority in waiting if _WAITS_FOR.get(priority) not in waiting}
 
     def build(self, priority: Priority) -> bool:
         """Handle one batch of a priority. Return False if it was empty, or if all of its rows have failed.

@@ -7,6 +7,9 @@ from pillarbox import PillarboxError
 from pillarbox.core.rows.installation import install_triggers, require_triggers
 from pillarbox.db.migrations.triggers import drop_triggers, name_prefix
 from pillarbox.db.naming import PLAIN
+from pillarbox.ops.doctor import Options, examine
+from pillarbox.ops.doctor.report import Verdict
+from pillarbox.support.config import Config
 from tests.support.databases.accounts import Accounts
 from tests.support.databases.accounts import accounts as accounts
 from tests.support.databases.migrations import on_databases
@@ -194,6 +197,29 @@ def test_privileges_from_a_role_leave_no_trigger_that_fails(
     run(engine, "DELETE FROM links")  # The connection has its role again.
     if own_privileges == "USAGE":
         accounts.drop(user)
+
+    (check,) = examine(Config(database=catalog.url), Options(only=["published-rows"])).results
+    assert [each.verdict for each in check.evidence if "definer" in each.text] == [Verdict.PASS], check
+    catalog.execute("UPDATE products SET name = 'after'")
+    catalog.assert_exact()
+
+
+@on_databases("mysql")
+def test_a_role_that_only_the_session_has_activated_leaves_no_trigger_that_fails(
+    catalog: Catalog, accounts: Accounts
+) -> None:
+    remove_triggers(catalog)
+    user, role = accounts.create("migrator"), accounts.create("deployers", "ROLE")
+    accounts.execute(f"GRANT ALL ON {accounts.database}.* TO {role}", f"GRANT {role} TO {user}")
+    accounts.execute(f"GRANT SELECT ON {accounts.database}.* TO {user}")
+    accounts.allow_triggers(user)
+    engine = accounts.connect(user, connect_args={"init_command": f"SET ROLE {role}"})
+    with pytest.raises(PillarboxError, match="PB-210"):
+        migrate(catalog, engine)
+    run(engine, "UPDATE products SET name = 'before'")
+
+    accounts.execute(f"SET DEFAULT ROLE {role} TO {user}")
+    migrate(catalog, engine)
     catalog.execute("UPDATE products SET name = 'after'")
     catalog.assert_exact()
 

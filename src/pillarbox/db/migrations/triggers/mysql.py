@@ -43,6 +43,7 @@ _SELECT_ENGINE_WITHOUT_TRANSACTIONS: Final = f"""
     SELECT engine FROM information_schema.tables JOIN information_schema.engines USING (engine)
     {_OF_TABLE} AND transactions <> 'YES'
 """
+_SELECT_OWN_DATABASE: Final = "SELECT 1 FROM information_schema.schemata WHERE schema_name = DATABASE()"
 _DOES_NOTHING: Final = "AFTER DELETE ON {} FOR EACH ROW BEGIN END"
 _FROM_TRIGGERS: Final = "FROM information_schema.triggers WHERE trigger_schema = DATABASE()"
 
@@ -120,23 +121,31 @@ class MysqlTriggers(Triggers):
 
     @contextmanager
     def _acting_as_definer(self) -> Iterator[None]:
-        """Keep only the privileges that a trigger will have. On MariaDB, those are a user's own, or else a role's."""
+        """Keep only the privileges that a trigger will have.
+
+        On MySQL, it has its definer's default roles. On MariaDB, it has a user's own privileges, or else a role's.
+        """
         is_mariadb = getattr(self.connection.dialect, "is_mariadb", False)
-        role = self._query("SELECT CURRENT_ROLE()")[0][0] if is_mariadb else None
-        if role is None:
+        role = (
+            "CURRENT_ROLE()"
+            if is_mariadb
+            else "/*!80000 IF(@@activate_all_roles_on_login, NULL, CURRENT_ROLE()), */ NULL"
+        )
+        active = self._query(f"SELECT {role}")[0][0]
+        if active is None:
             yield
             return
 
-        activate_role = f"SET ROLE {self._quote(role)}"
-        run_statement(self.connection, "SET ROLE NONE")
+        activate_again = f"SET ROLE {self._quote(active) if is_mariadb else active}"
+        run_statement(self.connection, "SET ROLE NONE" if is_mariadb else "SET ROLE DEFAULT")
         try:
-            if not self._query("SELECT 1 FROM information_schema.schemata WHERE schema_name = DATABASE()"):
-                run_statement(self.connection, activate_role)  # The user itself has no privilege in this database.
+            if is_mariadb and not self._query(_SELECT_OWN_DATABASE):  # The user itself has no privilege in it.
+                run_statement(self.connection, activate_again)
                 self._definer = "CURRENT_ROLE()"
             yield
         finally:
             if not self.connection.invalidated:
-                run_statement(self.connection, activate_role)
+                run_statement(self.connection, activate_again)
 
     def create(self, publication: str, trigger: Trigger) -> None:
         if not self.find_missing([trigger]) and not self.find_outdated([trigger]):

@@ -70,8 +70,9 @@ def _check_definers(connection: Connection) -> list[Evidence]:
     for definer, database, is_current in execute(connection, sql, name_prefix(naming_of(connection))).all():
         account = server.account_name(connection, definer)
         grant = f"GRANT SELECT, INSERT, TRIGGER ON {quote_name(connection, database)}.* TO {account};"
+        uses_roles = is_current and not getattr(connection.dialect, "is_mariadb", False)
         try:
-            privileges = server.read_privileges(connection, None if is_current else definer, ["pillarbox_marker"])
+            privileges = server.read_privileges(connection, None if uses_roles else definer, ["pillarbox_marker"])
         except StatementRejectedError:
             text = f"the triggers' definer {account} does not exist, so writes to their tables fail"
             evidence.append(failed(text, f"CREATE USER {account} ACCOUNT LOCK; {grant}"))
