@@ -12,6 +12,7 @@ from sqlalchemy import create_engine
 
 from pillarbox import Consumer, Event, Outbox, Received, install, relay_for
 from pillarbox.brokers.kafka import topics
+from pillarbox.ops.repair import use_partitions
 from services.access import unique
 from services.waiting import wait_until
 from tests.support.cli.processes import Finished, Inline
@@ -169,3 +170,18 @@ def test_a_recreated_topic_uses_all_its_partitions(catalog: Catalog, count: int)
 
 def test_the_command_refuses_an_unknown_topic(catalog: Catalog) -> None:
     catalog.use_partitions().assert_stderr("No relay has published to a Kafka topic")
+
+
+def test_no_key_moves_if_a_relay_has_resumed_after_the_groups_were_checked(
+    catalog: Catalog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def publish_after_the_pause(*_arguments: object, **_options: object) -> None:
+        catalog.publish_change()
+
+    catalog.publish_change()
+    catalog.grow(6)
+    monkeypatch.setattr(use_partitions, "_pause_until_read", publish_after_the_pause)
+
+    catalog.use_partitions().assert_stderr("The relays resumed too early")
+    catalog.publish_change()
+    assert catalog.list_latest_partitions() == {0, 1}

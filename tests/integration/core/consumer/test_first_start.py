@@ -169,6 +169,26 @@ def test_webhooks_need_a_chosen_start_only_for_their_second_source(
         create("first", "second").start(WAIT)
 
 
+def test_webhooks_need_the_chosen_start_of_their_second_source_only_once(
+    redis: OwnRedis, create_database: Callable[[], Engine]
+) -> None:
+    def run(*sources: str, **options: Any) -> None:
+        consumer = Consumer("hooks", database=database, broker=redis.url, sources=sources, **options)
+        consumer.send_webhooks(["thing.happened"], url="http://127.0.0.1:1/hook", secret="whsec_" + "A" * 32)
+        start_and_stop(consumer)
+        with database.begin() as connection:
+            connection.exec_driver_sql("DELETE FROM pillarbox_inbox_consumer")  # Heartbeats expire.
+
+    database = create_database()
+    run("first")
+    store_entry(redis, "second", hours_ago=25)
+    with pytest.raises(StartNotChosenError, match="its new source 'second'"):
+        run("first", "second")
+
+    run("first", "second", start_at="latest")
+    run("first", "second")
+
+
 # Other environments
 
 

@@ -7,8 +7,10 @@ from sqlalchemy import Column, Integer
 from sqlalchemy.orm import DeclarativeBase
 
 from pillarbox import Event, Pillarbox, PillarboxError
+from pillarbox.core.rows import gaps
 from pillarbox.core.rows.background import BackgroundBuilder
 from pillarbox.core.rows.builder import Builder
+from pillarbox.core.rows.installation import require_triggers
 from pillarbox.db.markers import Priority
 from tests.support.databases.accounts import Accounts
 from tests.support.databases.accounts import accounts as accounts
@@ -125,3 +127,21 @@ def test_a_renamed_table_must_keep_the_name_of_its_publication(create_catalog: C
     assert 'name="products"' in refusal.value.fix
     assert "created" in install("items", name="second")
     assert "dropped" in install("items", name="products")
+
+
+@on_databases("mysql")
+def test_the_search_for_truncated_rows_reaches_the_last_key(catalog: Catalog, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gaps, "_SAMPLE_SIZE", 2)
+    insert = [f"INSERT INTO products (id, name) VALUES ({key}, 'chair')" for key in range(1, 6)]
+    catalog.execute(*insert[2:])
+    run_relay(catalog)
+    catalog.execute("SET foreign_key_checks = 0", "TRUNCATE products", "SET foreign_key_checks = 1", *insert[:4])
+    catalog.builder.build_all()
+    assert "5" in catalog.copy()
+
+    detector = gaps.GapDetector(catalog.builder.publication)
+    for _ in range(3):
+        state = require_triggers(catalog.builder)
+        with catalog.builder.lock() as tables:
+            detector.examine(tables, state)
+    catalog.assert_exact()

@@ -291,3 +291,35 @@ def test_a_tests_connection_gets_the_triggers_of_a_rebuilt_table(catalog: Catalo
     catalog.assert_exact()
     catalog.execute("UPDATE tags SET name = 'renamed'")
     catalog.assert_exact()
+
+
+@on_databases("mysql")
+def test_a_foreign_key_that_the_server_sets_to_null_is_published(catalog: Catalog) -> None:
+    catalog.execute(
+        "ALTER TABLE products DROP FOREIGN KEY products_ibfk_1",
+        "ALTER TABLE products ADD FOREIGN KEY (brand_id) REFERENCES brands (id) ON DELETE SET NULL",
+    )
+    catalog.box.install()
+    catalog.assert_exact()
+
+    catalog.execute("DELETE FROM brands")
+    catalog.assert_exact()
+    assert [product["brand"] for product in catalog.copy().values()] == [None, None]
+
+
+@on_databases("postgres")
+def test_a_trigger_that_is_disabled_in_one_partition_is_refused_and_repaired(catalog: Catalog) -> None:
+    catalog.execute(
+        "DROP TABLE reviews",
+        "CREATE TABLE reviews (id INT PRIMARY KEY, product_id INT, stars INT) PARTITION BY LIST (id)",
+        *(f"CREATE TABLE p{n} PARTITION OF reviews FOR VALUES IN ({n})" for n in (1, 2)),
+    )
+    catalog.box.install()
+    catalog.execute("ALTER TABLE p2 DISABLE TRIGGER USER")
+    with pytest.raises(PillarboxError, match=r"PB-210.*reviews"):
+        require_triggers(catalog.builder)
+
+    catalog.box.install()
+    catalog.assert_exact()
+    catalog.execute("INSERT INTO reviews VALUES (2, 2, 3)")
+    catalog.assert_exact()

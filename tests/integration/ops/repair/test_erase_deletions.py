@@ -13,11 +13,13 @@ from pillarbox.core.retention.consumer_delays import Delay, Waits
 from pillarbox.core.retention.routes import Route
 from pillarbox.core.rows.background import BackgroundBuilder
 from pillarbox.db.markers import ROW, Priority
+from pillarbox.db.schema import outbox_receipt
 from pillarbox.ops.repair.sql import erase as erase_sql
 from services.waiting import wait_until
 from tests.support.cli.fixtures import inline as inline
 from tests.support.cli.processes import Finished, Inline
 from tests.support.cli.shop import Shop, parked_event
+from tests.support.databases.aging import set_age
 from tests.support.databases.migrations import on_databases
 from tests.support.ops.repairs import TOMORROW
 from tests.support.outbox.catalog import Catalog, Product
@@ -215,3 +217,13 @@ def test_an_added_event_that_has_failed_is_given_up_only_on_request(inline: Inli
 )
 def test_who_may_not_have_had_an_event_of_a_minute_ago(delays: list[Delay], idle: list[str], is_behind: bool) -> None:
     assert bool(Waits(delays, 0.0, idle).find_behind("orders", 60)) == is_behind
+
+
+@on_databases("sqlite")
+def test_an_unread_deletion_delays_the_erasure_although_older_events_are_read(application: Application) -> None:
+    set_age(application.engine, 1, outbox_receipt.c.sent_at)
+    application.execute("DELETE FROM products WHERE id = 1")
+    application.builder.build_all()
+    application.publish()
+
+    application.assert_refused("in rows may be unread by search")
