@@ -14,6 +14,7 @@ from pillarbox.core.retention.routes import Route
 from pillarbox.core.rows.background import BackgroundBuilder
 from pillarbox.db.markers import ROW, Priority
 from pillarbox.db.schema import outbox_receipt
+from pillarbox.ops.repair import erase_everywhere
 from pillarbox.ops.repair.sql import erase as erase_sql
 from services.waiting import wait_until
 from tests.support.cli.fixtures import inline as inline
@@ -220,10 +221,16 @@ def test_who_may_not_have_had_an_event_of_a_minute_ago(delays: list[Delay], idle
 
 
 @on_databases("sqlite")
-def test_an_unread_deletion_delays_the_erasure_although_older_events_are_read(application: Application) -> None:
+def test_an_unread_deletion_delays_the_erasure_although_older_events_are_read(
+    application: Application, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    an_hour_behind = Waits([Delay("search", 3_600)], 0.0, [])
+    delays = SimpleNamespace(measure=lambda *_, **__: an_hour_behind)
+    monkeypatch.setattr(erase_everywhere, "create_delays", lambda _config: delays)
     set_age(application.engine, 1, outbox_receipt.c.sent_at)
+    assert application.erase("--dry-run").code == 0
+
     application.execute("DELETE FROM products WHERE id = 1")
     application.builder.build_all()
     application.publish()
-
     application.assert_refused("in rows may be unread by search")
