@@ -171,7 +171,11 @@ def test_a_staging_consumer_recognizes_productions_broker_at_another_address(
     staging = copy(postgres_url)
     discard_unfinished(inline, staging)
 
-    mailer = create_mailer(staging, kafka_url.replace("127.0.0.1", "localhost"), [], unique("orders"))
+    broker = kafka_url.replace("127.0.0.1", "localhost")
+    mailer = Consumer(
+        "mailer", database=staging, broker=broker, sources=["orders"], broker_options={"instance_id": "a"}
+    )
+    mailer.on("order.created")(lambda event: None)
     with pytest.raises(BrokerMismatchError, match="the original uses the same broker"), mailer.start(60):
         pass
 

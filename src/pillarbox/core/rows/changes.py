@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import json
 import unicodedata
-from collections.abc import Iterable
 from dataclasses import replace
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
@@ -14,7 +13,7 @@ from uuid import UUID
 import msgspec
 
 from pillarbox.core.outbox.drafts import MAX_TRANSACTION_BYTES, Draft, SizeLimits
-from pillarbox.core.rows.publication import Publication, RowDatabase
+from pillarbox.core.rows.publication import PRIMARY_KEY, Publication, RowDatabase
 from pillarbox.core.rows.sql.tables import Entry
 from pillarbox.db.migrations.triggers import digest
 from pillarbox.errors import UnpublishableWriteError
@@ -22,6 +21,7 @@ from pillarbox.events.destination import Destination
 from pillarbox.events.event import Event, as_event, get_event_type
 from pillarbox.events.types import find_aggregate
 
+_REMOVE_KEY: Final = 'Remove Event(key=...). If the copy uses the primary key, you can declare key="pk" instead.'
 _NO_LIMITS: Final = SizeLimits(MAX_TRANSACTION_BYTES, None, MAX_TRANSACTION_BYTES)
 _PLAIN_LETTERS: Final = str.maketrans(  # MySQL takes these for accents, but Unicode does not decompose them.
     {"æ": "ae", "ð": "d", "đ": "d", "ħ": "h", "ł": "l", "ø": "o", "œ": "oe", "·": None}
@@ -56,14 +56,14 @@ class RowEvents:
             event = self._to_event(key, read(row, to_event, False))
             return Change(key, event, Entry(self._hash_contents(event), ""))
 
-        value = read(row, attrgetter(attribute))
-        if value in (None, ""):
+        is_primary_key = attribute == PRIMARY_KEY
+        value = None if is_primary_key else read(row, attrgetter(attribute))
+        if value in (None, "") and not is_primary_key:
             return None
 
         events = read(row, to_event, False), read(row, to_event, True)
-        # A text primary key can change its case, so it is the ordering key too, unless `to_event` chooses another.
-        is_own_text = isinstance(value, str) and not _has_other_key(map(_wrap, events), value)
-        if attribute not in self._publication.key_attributes or is_own_text:
+        is_primary_key |= attribute in self._publication.key_attributes and not isinstance(value, str)
+        if not is_primary_key:  # Text can change its case, so a text primary key counts as a public ID too.
             return self._build_with_public_id(key, value, *events)
 
         event, deletion = (self._to_event(key, each) for each in events)
@@ -81,8 +81,8 @@ class RowEvents:
         public_id = str(value)
         ordering_key = fold(public_id)
         event, deletion = map(_wrap, returned)
-        if _has_other_key((event, deletion), public_id):
-            raise UnpublishableWriteError(f"Its ordering key must be its {attribute}.", fix="Remove Event(key=...).")
+        if any(each.key is not None and fold(str(each.key)) != ordering_key for each in (event, deletion)):
+            raise UnpublishableWriteError(f"Its ordering key must be its {attribute}.", fix=_REMOVE_KEY)
 
         stored = self._encode(replace(deletion, key=ordering_key)) | {"public_id": public_id}
         if deletion.key == public_id != ordering_key and not _names_id(stored):
@@ -192,10 +192,6 @@ def _names_id(stored: dict[str, Any]) -> bool:
     public_id = stored["public_id"]
     encoded = msgspec.json.encode(public_id) if "json" in stored["content_type"] else public_id.encode()
     return public_id in others or encoded in base64.b64decode(stored["payload"])
-
-
-def _has_other_key(events: Iterable[Event[Any]], public_id: str) -> bool:
-    return any(event.key is not None and fold(str(event.key)) != fold(public_id) for event in events)
 
 
 def _wrap(returned: object) -> Event[Any]:

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
+from typing import Final
 
 from sqlalchemy import Connection
 
@@ -20,6 +21,11 @@ from pillarbox.db.naming import Naming
 from pillarbox.errors import ConfigError, TriggersMissingError
 from pillarbox.support.text.commands import quote_arguments
 from pillarbox.support.text.wording import counted
+
+_KEPT: Final = "could not take over"
+_KEEP_DEFINER: Final = (
+    " Writes fail without their definer, so keep that user. To take them over, set log_bin_trust_function_creators = 1."
+)
 
 Begin = Callable[[], AbstractContextManager[Connection]]
 
@@ -119,7 +125,7 @@ class _Installer:
                 with self._step() as triggers:
                     triggers.create(builder.name, trigger)
                     if work[trigger.name] == "repaired" and triggers.find_outdated([trigger]):
-                        work[trigger.name] = "could not take over"
+                        work[trigger.name] = _KEPT
 
         if not absent:
             with self.begin() as connection:  # This may wait for another installer, so it must not hold MySQL's lock.
@@ -176,7 +182,8 @@ class _Outcome:
             return f"{self.name} has its triggers, but this user lacks the TRIGGER privilege to check or repair them."
 
         changes = ", ".join(f"{action} {count}" for action, count in self.counts.items() if count) or "changed none"
-        return f"{self.name} has {counted(len(self.wanted), 'trigger')}: {changes}."
+        advice = _KEEP_DEFINER if self.counts[_KEPT] else ""
+        return f"{self.name} has {counted(len(self.wanted), 'trigger')}: {changes}.{advice}"
 
 
 def _refuse_renamed_model(builder: Builder, triggers: Triggers, declared: set[str]) -> None:

@@ -26,6 +26,8 @@ if TYPE_CHECKING:  # Every Django process imports this module, so it must not im
 log = get_logger("pillarbox.rows")
 
 DAY: Final = 86_400.0
+PRIMARY_KEY: Final = "pk"
+"""As the declared key, this means the primary key in both ORMs, and keeps the ordering keys."""
 TEXTUAL_SQL: Final = "textual SQL"
 """Stands for the tables of a statement that Pillarbox cannot check."""
 _SAMPLE_KEY: Final = "1".zfill(32)  # This is an integer, a text and a UUID.
@@ -59,7 +61,7 @@ class Declaration:
             raise self.refuse("Without triggers, only checks find its changes. Set check_every.")
         if self.check_every is not None and not (isinstance(self.check_every, int | float) and self.check_every > 0):
             raise self.refuse("Set check_every to a positive number of seconds, or to None.")
-        if self.key is not None:
+        if self.key not in (None, PRIMARY_KEY):
             attribute = inspect.getattr_static(self.model, str(self.key), None)
             if attribute is None or inspect.isfunction(attribute):
                 raise self.refuse(f"It has no column or property {self.key!r}. Pass the name of one as key.")
@@ -176,10 +178,11 @@ class Publication(ABC):
                 fix="Run `pillarbox resync` once with the earlier to_event.",
             )
 
+        primary_key = self.key_attributes[0] if self.key.is_integer else PRIMARY_KEY
         public_id = next(iter(self.unique_attributes), "public_id")
         return self.declaration.refuse(
             "Its deletion event reads more than the primary key, so declare by which attribute the copy knows a row."
-            f' Add key="{self.key_attributes[0]}" to publish() for the primary key, or name a public ID, as in'
+            f' Add key="{primary_key}" to publish() for the primary key, or name a public ID, as in'
             f' key="{public_id}". With the mixin, set publish_key.'
         )
 

@@ -279,16 +279,16 @@ def test_a_text_primary_key_can_be_named_and_keep_another_ordering_key(database_
     model = type("Row", (base,), {"__tablename__": "rows", **columns})
     engine = open_engine(database_url)
     box = Pillarbox(engine, broker="database", routes=catalog.ROUTES)
-    box.publish(model, lambda row, deleted: Event({"deleted": deleted}, type="changed", key=row.tenant), key="id")
+    box.publish(model, lambda row, deleted: Event({"deleted": deleted}, type="changed", key=row.tenant), key="pk")
     box.install()
     base.metadata.create_all(engine)
 
-    for statement in ("INSERT INTO rows VALUES ('01HX', 'Acme')", "DELETE FROM rows"):
+    for statement in ("INSERT INTO rows VALUES ('01HX', 'Acme'), ('Acme', 'Acme')", "DELETE FROM rows"):
         with engine.begin() as connection:
             connection.exec_driver_sql(statement)
         catalog.create_builder(box, engine).build_all()
     with engine.connect() as connection:
-        assert connection.exec_driver_sql("SELECT event_key FROM pillarbox_event").scalars().all() == ["Acme", "Acme"]
+        assert connection.exec_driver_sql("SELECT event_key FROM pillarbox_event").scalars().all() == ["Acme"] * 4
     engine.dispose()
 
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 
+from pillarbox.brokers.durability import NotDurableError
 from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.core.consumer.transactions.shared_connections import SharedConnections
 from pillarbox.core.relay.sql.broker_registry import list_names
@@ -24,6 +25,7 @@ def refuse_copy(broker: ResolvedBroker, connections: SharedConnections) -> None:
 
     home = connections.run_sql(partial(read_home, part="inbox"), writes=False)
     if home.refused_brokers and addresses and broker.adapter.publisher:  # Another address may lead to the same broker.
-        with closing(broker.publisher(timeout=20)) as publisher:
-            publisher.open()
+        with closing(broker.for_consumer({}).publisher(timeout=20)) as publisher:
+            with suppress(NotDurableError):  # That concerns only those who publish.
+                publisher.open()
             refuse_brokers(home, list_names([publisher.identity()]))
