@@ -188,6 +188,7 @@ def test_other_store_methods_survive_a_lost_connection_at_any_statement(outbox: 
             harness.faults.arm(number, harness.kill, after=number % 2 == 1)
             assert call() == expected, (name, number, harness.faults.statements)
             if not harness.faults.fired:
+                harness.faults.action = None  # Otherwise the next method would lose its connection twice.
                 break
         else:
             raise AssertionError(f"{name} ran more than {MAX_STATEMENTS} statements")
