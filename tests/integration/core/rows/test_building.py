@@ -70,6 +70,42 @@ def test_an_unchanged_row_adds_no_event(catalog: Catalog) -> None:
 
 
 @on_databases("sqlite")
+def test_a_change_of_any_part_of_an_event_is_published(create_catalog: Callable[..., Catalog]) -> None:
+    parts = {"type": "changed", "key": "first"}
+    catalog = create_catalog(lambda _product, _deleted: Event({}, **parts))
+    insert_products(catalog, range(1, 2))
+    catalog.builder.build_all()
+
+    changes = {"type": "item.changed", "version": 2, "key": "next", "aggregate": ("shelf", 1), "headers": {"a": "b"}}
+    for count, (name, value) in enumerate(changes.items(), 2):
+        parts[name] = value
+        list(catalog.builder.check())
+        assert len(catalog.events()) == count, name
+
+
+@on_databases("sqlite")
+def test_a_marker_of_an_earlier_declaration_causes_a_check(catalog: Catalog) -> None:
+    catalog.execute("UPDATE brands SET name = 'new'", "UPDATE pillarbox_marker SET source = 'an earlier path'")
+    catalog.assert_exact()
+
+
+@pytest.mark.matrix("each_case_and_database")
+@on_databases("postgres", "mysql")
+def test_no_other_builder_can_run_while_a_row_is_read(create_catalog: Callable[..., Catalog]) -> None:
+    free_locks = []
+
+    def look_at_the_lock(product: Product, deleted: bool) -> Event:
+        if not deleted:
+            free_locks.append(catalog.execute("SELECT 1 FROM pillarbox_publication FOR UPDATE SKIP LOCKED"))
+        return to_event(product, deleted)
+
+    catalog = create_catalog(look_at_the_lock)
+    insert_products(catalog, range(1, 2))
+    catalog.assert_exact()
+    assert free_locks == [[], []]  # The live change, and the first check.
+
+
+@on_databases("sqlite")
 def test_a_forced_row_that_fails_once_is_still_published(create_catalog: Callable[..., Catalog]) -> None:
     errors = []
 
@@ -351,7 +387,7 @@ def test_each_key_type_works_and_a_deletion_keeps_other_columns(
 
 @pytest.mark.matrix("each_case_and_database")
 def test_a_primary_key_that_changes_only_its_case_is_deleted_under_its_old_name(database_url: str) -> None:
-    engine, box, item_class = declare(database_url, String(20))
+    engine, box, item_class = declare(database_url, String(20).with_variant(String(20, collation="NOCASE"), "sqlite"))
     item_class.metadata.create_all(engine)
     builder = create_builder(box, engine)
     builder.build_all()

@@ -1,6 +1,7 @@
 """A related row that changes all the time stays cheap, and no kind of work keeps another from moving."""
 
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 
@@ -100,3 +101,61 @@ def test_a_marker_that_commits_late_is_built_during_a_backlog(
 
     catalog.builder.build(Priority.LIVE)
     assert "100" in catalog.copy()
+
+
+@on_databases("sqlite")
+def test_each_of_several_related_rows_is_rebuilt_also_if_it_changes_during_its_backfill(
+    create_catalog: Callable[..., Catalog],
+) -> None:
+    catalog = create_catalog()
+    fill(catalog)
+    catalog.execute("INSERT INTO brands VALUES (2, 'other')", "UPDATE products SET brand_id = 1 + id % 2")
+    catalog.assert_exact()
+
+    catalog.execute("UPDATE brands SET name = 'first'")
+    for priority in (Priority.LIVE, Priority.RELATED, Priority.BACKFILL):
+        catalog.builder.build(priority)
+    catalog.execute("UPDATE brands SET name = 'second'")
+    catalog.assert_exact()
+
+
+@on_databases("sqlite")
+@pytest.mark.parametrize("requests", [1, 5])
+def test_requests_during_a_check_cause_one_more_check(create_catalog: Callable[..., Catalog], requests: int) -> None:
+    catalog = create_catalog()
+    fill(catalog)
+    catalog.builder.build_all([Priority.LIVE, Priority.RELATED, Priority.BACKFILL, Priority.REQUEST])
+    assert catalog.builder.build(Priority.CHECK)
+
+    catalog.execute(
+        "UPDATE products SET name = 'missed' WHERE id = 1",
+        f"DELETE FROM pillarbox_marker WHERE priority = {Priority.LIVE:d}",
+    )
+    with catalog.builder.lock() as tables:
+        for _ in range(requests):
+            tables.request_check()
+
+    assert not catalog.builder.build(Priority.REQUEST)
+    catalog.assert_exact()
+    assert catalog.builder.counts["compared"] == 2 * ROWS
+
+
+@on_databases("sqlite")
+def test_the_checks_of_two_publications_take_turns(create_catalog: Callable[..., Catalog]) -> None:
+    built = []
+
+    def record(name: str, product: Product, deleted: bool) -> Event:
+        if not deleted:
+            built.append(name)
+        return to_event(product, deleted)
+
+    catalog = create_catalog(partial(record, "first"))
+    fill(catalog)
+    catalog.box.publish(Product, partial(record, "second"), depends_on=["brand", "tags", "reviews"], name="second")
+    catalog.execute("DELETE FROM pillarbox_marker")
+    catalog.box.install()
+
+    with catalog.box.running():
+        wait_until(lambda: len(built) >= ROWS)
+
+    assert set(built[:ROWS]) == {"first", "second"}

@@ -12,10 +12,11 @@ from pillarbox.core.rows.background import BackgroundBuilder
 from pillarbox.core.rows.builder import Builder
 from pillarbox.core.rows.installation import require_triggers
 from pillarbox.db.markers import Priority
+from services.waiting import wait_until
 from tests.support.databases.accounts import Accounts
 from tests.support.databases.accounts import accounts as accounts
 from tests.support.databases.migrations import on_databases
-from tests.support.outbox.catalog import ROUTES, Catalog, create_builder
+from tests.support.outbox.catalog import DEPENDS_ON, ROUTES, Catalog, Product, create_builder, to_event
 
 pytestmark = pytest.mark.matrix("each_case_and_database")
 
@@ -145,3 +146,76 @@ def test_the_search_for_truncated_rows_reaches_the_last_key(catalog: Catalog, mo
         with catalog.builder.lock() as tables:
             detector.examine(tables, state)
     catalog.assert_exact()
+
+
+@on_databases("sqlite")
+def test_the_first_relay_checks_because_it_knows_no_earlier_state(catalog: Catalog) -> None:
+    catalog.execute("UPDATE products SET name = 'missed'", "DELETE FROM pillarbox_marker")
+    run_relay(catalog)
+    assert catalog.copy() == catalog.rows()
+
+
+@on_databases("sqlite")
+def test_a_running_relay_notices_a_gap(catalog: Catalog, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("_VERIFY_SECONDS", "_RENEW_SECONDS"):
+        monkeypatch.setattr(f"pillarbox.core.rows.background.{name}", 0.05)
+    stop, restore = interrupt_triggers(catalog)
+    catalog.execute("UPDATE pillarbox_publication SET checked_at = NULL")
+
+    with BackgroundBuilder([catalog.builder], "relay", catalog.engine).running():
+        wait_until(lambda: catalog.execute("SELECT checked_at FROM pillarbox_publication") != [(None,)])
+        catalog.execute(*stop, "UPDATE products SET name = 'missed'", *restore)
+        wait_until(lambda: catalog.copy() == catalog.rows())
+
+
+@on_databases("postgres")
+def test_a_time_in_which_the_functions_could_not_insert_markers_ends_with_a_check(
+    catalog: Catalog, accounts: Accounts
+) -> None:
+    def set_owner(owner: str) -> list[str]:
+        names = catalog.execute("SELECT proname FROM pg_proc WHERE proname LIKE 'pillarbox%'")
+        return [f"ALTER FUNCTION {name} OWNER TO {owner}" for (name,) in names]
+
+    user = accounts.create("owner")
+    run_relay(catalog)
+    catalog.execute(*set_owner(user), "UPDATE products SET name = 'other owner'", *set_owner("CURRENT_USER"))
+    run_relay(catalog)
+    assert catalog.copy() == catalog.rows()
+
+    catalog.execute(f"GRANT INSERT ON pillarbox_marker TO {user}", *set_owner(user))
+    run_relay(catalog)
+    catalog.execute(
+        f"REVOKE INSERT ON pillarbox_marker FROM {user}",
+        "UPDATE products SET name = 'no privilege'",
+        f"GRANT ALL ON pillarbox_marker TO {user}",
+    )
+    run_relay(catalog)
+    assert catalog.copy() == catalog.rows()
+
+
+@on_databases("mysql")
+def test_only_a_missing_row_without_its_own_marker_causes_a_check(
+    catalog: Catalog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gaps, "_SAMPLE_SIZE", 4)
+    run_relay(catalog)
+    catalog.execute("INSERT INTO books VALUES (1, 9)")  # The first row of a table.
+    assert run_relay(catalog) == 0
+
+    backlog = "UPDATE products SET views = views + 1 WHERE id = 1"
+    catalog.execute("INSERT INTO products (id, name) VALUES (3, 'sofa'), (4, 'chair')")
+    run_relay(catalog)
+    catalog.execute(*[backlog] * 4, "DELETE FROM products WHERE id = 3")
+    assert run_relay(catalog) == 0
+
+    catalog.execute("DELETE FROM products WHERE id = 4", "DELETE FROM pillarbox_marker")
+    catalog.execute("INSERT INTO tags VALUES (4, 'has the same key')")
+    run_relay(catalog)
+    assert catalog.copy() == catalog.rows()
+
+
+@on_databases("sqlite")
+def test_a_second_publication_of_a_table_can_have_the_default_name(create_catalog: Callable[..., Catalog]) -> None:
+    catalog = create_catalog(name="search")
+    catalog.box.publish(Product, to_event, depends_on=DEPENDS_ON)
+    assert "created" in catalog.box.install()[-1]

@@ -43,6 +43,16 @@ def test_only_a_change_of_another_column_is_marked_also_after_a_migration(catalo
     assert not is_marked(catalog, sale)
     assert is_marked(catalog, "INSERT INTO reviews (id, product_id, stars) VALUES (2, 1, 1)")
     assert is_marked(catalog, "DELETE FROM reviews WHERE id = 2")
+    if catalog.engine.name == "postgresql":
+        assert is_marked(catalog, "TRUNCATE reviews")
+
+
+@on_databases("mysql", "mariadb")
+def test_an_invisible_column_counts_like_any_other(catalog: Catalog) -> None:
+    catalog.execute("ALTER TABLE reviews ADD secret INT INVISIBLE")
+    catalog.box.install()
+    assert not is_marked(catalog, "UPDATE reviews SET stars = 1")
+    assert is_marked(catalog, "UPDATE reviews SET stars = 2, secret = 1")
 
 
 @on_databases(*SERVERS)
@@ -56,9 +66,11 @@ def test_an_ignored_column_and_its_table_can_be_replaced(catalog: Catalog) -> No
 
 @on_databases("postgres", "mysql")
 def test_ignored_columns_of_the_published_model_and_of_a_listed_one(create_catalog: Callable[..., Catalog]) -> None:
-    catalog = create_catalog(depends_on=[Brand], ignore=[Product.name, Brand.name])
+    catalog = create_catalog(depends_on=[Brand, Tag], ignore=[Product.name, Product.views, Brand.name])
     catalog.execute("INSERT INTO brands VALUES (1, 'a')", "INSERT INTO products (id, name) VALUES (1, 'a')")
-    assert not is_marked(catalog, "UPDATE products SET name = 'b'")
+    catalog.execute("INSERT INTO tags VALUES (1, 'a')")
+    assert not is_marked(catalog, "UPDATE products SET name = 'b', views = 1")
+    assert is_marked(catalog, "UPDATE tags SET name = 'b'")
     assert not is_marked(catalog, "UPDATE brands SET name = 'b'")
     assert is_marked(catalog, "UPDATE products SET brand_id = 1")
 

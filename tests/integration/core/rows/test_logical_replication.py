@@ -26,7 +26,7 @@ def run(url: str, *statements: str) -> list:
 
 def test_replication_continues_and_the_new_primary_publishes() -> None:
     programs = binaries(Layout.of_checkout())
-    with own_postgres(wal_level="logical") as server:
+    with own_postgres(wal_level="logical", wal_retrieve_retry_interval="100ms") as server:
         blue, green = server.url, make_url(server.url).set(database="green").render_as_string()
         source, target = (url.replace("+psycopg", "") for url in (blue, green))
         catalog = Catalog(blue, ignore=[Review.stars])
@@ -63,5 +63,17 @@ def test_replication_continues_and_the_new_primary_publishes() -> None:
         catalog.builder = create_builder(catalog.box, catalog.engine)
 
         catalog.execute("UPDATE products SET name = 'green' WHERE id = 1", "DELETE FROM products WHERE id = 2")
+        catalog.assert_exact()
+
+        # A subscriber that gets only the application's tables marks their rows itself.
+        run(
+            blue,
+            "CREATE PUBLICATION feed FOR TABLE products",
+            "SELECT pg_create_logical_replication_slot('feed', 'pgoutput')",
+            "INSERT INTO products (id, name) VALUES (4, 'fed')",
+        )
+        options = "create_slot = false, copy_data = false"
+        run(green, f"CREATE SUBSCRIPTION feed CONNECTION '{source}' PUBLICATION feed WITH ({options})")
+        wait_until(lambda: "4" in catalog.rows())
         catalog.assert_exact()
         catalog.engine.dispose()

@@ -112,15 +112,17 @@ def test_status_reports_no_builder_old_markers_and_missing_triggers(catalog: Cat
 
 
 def test_unpublish_removes_the_triggers_once_the_declaration_is_gone(
-    catalog: Catalog, run: Run, inline: Inline
+    catalog: Catalog, create_catalog: Callable[..., Catalog], run: Run, inline: Inline
 ) -> None:
+    other = create_catalog(name="other")
+    other.builder.build_all()
     assert "still publishes" in run("unpublish", "products", "--yes").err
     assert inline.run("unpublish", "product", "--yes", "--database", catalog.url).code == 1
     assert inline.run("unpublish", "products", "--yes", "--database", catalog.url).code == 0
 
     catalog.execute("UPDATE products SET name = 'private'")
     for table in ("marker", "ledger", "publication"):
-        assert catalog.execute(f"SELECT COUNT(*) FROM pillarbox_{table}") == [(0,)]
+        assert catalog.execute(f"SELECT DISTINCT publication FROM pillarbox_{table}") == [("other",)]
 
 
 @on_databases("postgres")

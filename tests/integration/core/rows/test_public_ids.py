@@ -9,9 +9,10 @@ import pytest
 from sqlalchemy import Column, String, select, text
 from sqlalchemy.orm import DeclarativeBase, object_session
 
-from pillarbox import Event, Pillarbox
+from pillarbox import Event, Exchange, Pillarbox
 from pillarbox.core.rows.changes import fold
 from pillarbox.db.markers import Priority
+from pillarbox.db.schema import outbox_event
 from pillarbox.errors import ConfigError
 from pillarbox.ops.sql.publications import read_publications
 from tests.support.databases.migrations import on_databases
@@ -357,3 +358,39 @@ def test_a_row_is_hidden_before_a_row_of_the_same_batch_takes_its_id(create_item
 def test_without_a_public_id_an_events_own_ordering_key_wins(create_items: Callable) -> None:
     items = create_items(copy_key=None, deletion=("id",), key=lambda _: "Tenant")
     assert {key for key, *_ in items.events()} == {"Tenant"}
+
+
+@on_databases("sqlite")
+def test_the_id_zero_is_not_empty(create_items: Callable) -> None:
+    items = create_items(copy_key="stock", deletion=("stock",), key=lambda _: None)
+    items.execute("UPDATE items SET stock = 0 WHERE id = 1")
+    items.builder.build_all()
+    assert [(key, kind) for key, kind, _ in items.events()[2:]] == [("1", "item.deleted"), ("0", "item.changed")]
+
+
+@on_databases("sqlite")
+def test_a_stored_deletion_is_the_latest_one_with_all_its_parts(database_url: str) -> None:
+    def to_event(item: Item, deleted: bool) -> Event:
+        if not deleted:
+            return Event({}, type="item.changed")
+        parts = {"version": 3, "headers": {"a": "b"}, "aggregate": ("item", 7), "ordered": False}
+        return Event(b"%d" % item.stock, type="item.deleted", content_type="text/plain", **parts)
+
+    engine = open_engine(database_url)
+    Item.__table__.create(engine)
+    routes = {"item.changed": "rows", "item.deleted": [Exchange("rows", "gone"), Exchange("audit", "items")]}
+    box = Pillarbox(engine, broker="database", routes=routes)
+    box.publish(Item, to_event, key="pk")
+    box.install()
+    for statement in ("INSERT INTO items VALUES (1, 'A', 1)", "UPDATE items SET stock = 2", "DELETE FROM items"):
+        with engine.begin() as connection:
+            connection.exec_driver_sql(statement)
+        catalog.create_builder(box, engine).build_all()
+
+    with engine.begin() as connection:
+        box.add(connection, to_event(Item(stock=2), deleted=True))
+        own_columns = ("id", "event_id", "occurred_at", "recorded_at")
+        columns = [column for column in outbox_event.c if column.name not in own_columns]
+        _changed, stored, added = connection.execute(select(*columns).order_by(outbox_event.c.id))
+    engine.dispose()
+    assert stored == added

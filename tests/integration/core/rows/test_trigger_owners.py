@@ -93,6 +93,39 @@ def test_the_functions_belong_to_the_tables_owner_and_get_no_default_grants(
 
 
 @on_databases("postgres")
+def test_a_function_calls_no_function_of_the_writers_search_path(catalog: Catalog) -> None:
+    catalog.execute("CREATE FUNCTION concat(int) RETURNS text LANGUAGE plpgsql AS $$ BEGIN RAISE 'called'; END $$")
+    catalog.engine.dispose()  # The connections have their plans already.
+    catalog.execute("UPDATE products SET name = 'new'")
+    catalog.assert_exact()
+
+
+@on_databases("postgres")
+def test_migrating_takes_over_the_functions_and_lets_a_tables_owner_add_partitions(
+    catalog: Catalog, accounts: Accounts
+) -> None:
+    owner, former, shop = create_owner(accounts), accounts.create("former"), accounts.create("shop")
+    accounts.execute(
+        "DROP TABLE reviews",
+        "CREATE TABLE reviews (id INT, product_id INT, stars INT) PARTITION BY LIST (id)",
+        f"GRANT ALL ON pillarbox_marker TO {former}, {shop}",
+        f"GRANT ALL ON SCHEMA public TO {shop}",
+    )
+    catalog.box.install()
+    accounts.execute(f"ALTER TABLE reviews OWNER TO {shop}")
+    assert "repaired 2" in migrate(catalog, catalog.engine)
+    run(accounts.connect(shop), "CREATE TABLE first_reviews PARTITION OF reviews FOR VALUES IN (1)")
+
+    ((name,),) = accounts.execute("SELECT min(tgname::text) FROM pg_trigger WHERE tgname LIKE 'pillarbox%row%'")
+    accounts.execute(f"ALTER FUNCTION {name} OWNER TO {former}", f"GRANT EXECUTE ON FUNCTION {name} TO {owner}")
+    with catalog.engine.begin() as connection:  # This call only adds triggers.
+        assert "changed none" in catalog.box.install_triggers(connection)[0]
+
+    assert "repaired 1" in migrate(catalog, catalog.engine)
+    assert accounts.execute(f"SELECT DISTINCT proowner::regrole::text {FUNCTIONS}") == [(owner,)]
+
+
+@on_databases("postgres")
 def test_a_function_whose_owner_cannot_insert_markers_fails_no_write_and_is_repaired(
     catalog: Catalog, accounts: Accounts
 ) -> None:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 from sqlalchemy import Column, Integer, String, create_engine, text
@@ -12,7 +13,7 @@ from pillarbox.core.rows.installation import require_triggers
 from pillarbox.db.markers import Priority
 from services.waiting import wait_until
 from tests.support.databases.migrations import on_databases
-from tests.support.outbox.catalog import ROUTES, Catalog, create_builder
+from tests.support.outbox.catalog import ROUTES, Base, Catalog, create_builder
 from tests.support.outbox.shop import open_engine
 
 pytestmark = pytest.mark.matrix("each_case_and_database")
@@ -71,14 +72,24 @@ def test_a_connection_keeps_marking_rows_after_the_keys_type_has_changed(catalog
 
 
 @on_databases("postgres", "mysql", "mariadb")
-def test_dropping_a_watched_column_fails_no_write(catalog: Catalog) -> None:
+def test_after_a_watched_column_is_dropped_a_write_succeeds_and_requests_a_check(catalog: Catalog) -> None:
     catalog.execute("DROP TABLE reviews", "CREATE TABLE reviews (id INT PRIMARY KEY, product_id INT, stars INT)")
     catalog.box.install()
     catalog.execute("INSERT INTO reviews VALUES (1, 1, 1)", "ALTER TABLE reviews DROP COLUMN product_id")
+    catalog.execute("DELETE FROM pillarbox_marker")
     catalog.execute(
         "INSERT INTO reviews VALUES (2, 2)", "UPDATE reviews SET stars = 3", "DELETE FROM reviews WHERE id = 1"
     )
     assert catalog.execute("SELECT * FROM reviews") == [(2, 3)]
+    assert catalog.builder.find_priorities() == {Priority.REQUEST}
+
+
+@on_databases("postgres")
+def test_a_write_with_a_two_phase_commit_is_published(catalog: Catalog) -> None:
+    with catalog.engine.connect() as connection, connection.begin_twophase() as transaction:
+        connection.execute(text("UPDATE products SET name = 'prepared'"))
+        transaction.prepare()
+    catalog.assert_exact()
 
 
 @on_databases("postgres", "mysql")
@@ -124,15 +135,32 @@ def test_a_relay_on_a_serializable_engine_neither_fails_nor_blocks_a_write(catal
 
 
 @on_databases("postgres")
-@pytest.mark.parametrize("table", ["reviews", "pillarbox_event"])
-def test_the_builder_waits_for_no_table_that_a_migration_has_locked(catalog: Catalog, table: str) -> None:
+def test_the_builder_waits_for_no_table_that_a_migration_has_locked(
+    catalog: Catalog, monkeypatch: pytest.MonkeyPatch
+) -> None:
     catalog.execute("UPDATE products SET name = 'new'")
-    with ThreadPoolExecutor(1) as pool, catalog.engine.begin() as migration:
-        migration.execute(text(f"LOCK TABLE {table}"))
-        assert "PB-009" in str(pool.submit(catalog.builder.build, Priority.LIVE).exception(30))
+    own_tables = [f"pillarbox_{name} IN SHARE MODE" for name in ("marker", "ledger", "event", "ready")]
+    for table in (*Base.metadata.tables, *own_tables):
+        with ThreadPoolExecutor(1) as pool, catalog.engine.begin() as migration:
+            migration.execute(text(f"LOCK TABLE {table}"))
+            assert "PB-009" in str(pool.submit(catalog.builder.build, Priority.LIVE).exception(30)), table
+
+    with catalog.engine.connect() as migration:  # A command tries again.
+        migration.execute(text("LOCK TABLE reviews"))
+        clock = SimpleNamespace(monotonic=lambda: 0.0, sleep=lambda _: migration.commit())
+        monkeypatch.setattr("pillarbox.core.rows.builder.time", clock)
+        catalog.assert_exact()
 
     assert catalog.builder.last_failure is None
-    catalog.assert_exact()
+
+
+@on_databases("postgres")
+def test_installing_the_triggers_waits_for_no_reader(catalog: Catalog, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pillarbox.db.migrations.triggers.base.RETRY_SECONDS", 0)
+    catalog.execute("ALTER TABLE tags DISABLE TRIGGER USER")
+    with catalog.engine.begin() as backup:
+        backup.execute(text("SELECT * FROM tags"))
+        assert "created" in catalog.box.install()[-1]
 
 
 @on_databases("mysql")

@@ -11,6 +11,7 @@ from sqlalchemy import MetaData, String, create_engine, text
 
 from pillarbox import Pillarbox, PillarboxError, tables
 from pillarbox.core.rows.installation import install_triggers, require_triggers
+from pillarbox.db.markers import Priority
 from pillarbox.db.migrations.triggers import drop_triggers, triggers_on
 from pillarbox.db.naming import PLAIN
 from pillarbox.ops.doctor.report import Verdict
@@ -294,6 +295,43 @@ def test_a_tests_connection_gets_the_triggers_of_a_rebuilt_table(catalog: Catalo
 
 
 @on_databases("mysql")
+def test_a_cascade_is_published_whichever_write_has_started_it(catalog: Catalog) -> None:
+    parents = ("deleted", "renumbered", "renumbered_to_null", "far_deleted", "far_renumbered")
+    catalog.execute(
+        *(f"CREATE TABLE {name} (id INT PRIMARY KEY)" for name in parents),
+        *(f"INSERT INTO {name} VALUES (1)" for name in parents),
+        "CREATE TABLE near_deleted (id INT PRIMARY KEY,"
+        " FOREIGN KEY (id) REFERENCES far_deleted (id) ON DELETE CASCADE)",
+        "CREATE TABLE near_renumbered (id INT PRIMARY KEY,"
+        " FOREIGN KEY (id) REFERENCES far_renumbered (id) ON UPDATE CASCADE)",
+        "INSERT INTO near_deleted VALUES (1)",
+        "INSERT INTO near_renumbered VALUES (1)",
+    )
+    catalog.execute("INSERT INTO products (id, name) VALUES (3, 'sofa')")
+    cascades = [
+        ("deleted", "ON DELETE CASCADE", "DELETE FROM deleted"),
+        ("renumbered", "ON UPDATE CASCADE", "UPDATE renumbered SET id = 2"),
+        ("renumbered_to_null", "ON UPDATE SET NULL", "UPDATE renumbered_to_null SET id = 2"),
+        ("near_deleted", "ON DELETE CASCADE", "DELETE FROM far_deleted"),
+        ("near_renumbered", "ON UPDATE CASCADE", "UPDATE far_renumbered SET id = 2"),
+        ("products", "ON DELETE CASCADE", "DELETE FROM products WHERE id = 3"),  # A review of another product.
+    ]
+    columns = [
+        f"ADD of_{parent} INT, ADD FOREIGN KEY (of_{parent}) REFERENCES {parent} (id) {rule}"
+        for parent, rule, _ in cascades
+    ]
+    catalog.execute(f"ALTER TABLE reviews {', '.join(columns)}")
+    catalog.box.install()
+
+    for *_, write in cascades:
+        catalog.execute("DELETE FROM pillarbox_marker", write)
+        assert Priority.REQUEST in catalog.builder.find_priorities(), write
+
+    catalog.execute("DELETE FROM pillarbox_marker", "UPDATE renumbered SET id = id")
+    assert not catalog.builder.find_priorities()
+
+
+@on_databases("mysql")
 def test_a_foreign_key_that_the_server_sets_to_null_is_published(catalog: Catalog) -> None:
     catalog.execute(
         "ALTER TABLE products DROP FOREIGN KEY products_ibfk_1",
@@ -322,4 +360,40 @@ def test_a_trigger_that_is_disabled_in_one_partition_is_refused_and_repaired(cat
     catalog.box.install()
     catalog.assert_exact()
     catalog.execute("INSERT INTO reviews VALUES (2, 2, 3)")
+    catalog.assert_exact()
+
+
+@on_databases("postgres")
+def test_a_trigger_that_import_tools_would_skip_is_refused_and_repaired(catalog: Catalog) -> None:
+    catalog.execute("ALTER TABLE products ENABLE TRIGGER USER")  # This is what pg_restore leaves behind.
+    with pytest.raises(PillarboxError, match=r"PB-210.*products"):
+        require_triggers(catalog.builder)
+
+    catalog.box.install()
+    require_triggers(catalog.builder)
+
+
+@pytest.mark.matrix("each_case_and_database")
+@on_databases("sqlite", "postgres", "mysql")
+def test_a_trigger_that_has_followed_a_renamed_table_is_refused_and_repaired(catalog: Catalog) -> None:
+    catalog.execute(
+        "ALTER TABLE reviews RENAME TO old_reviews", "CREATE TABLE reviews (id INT, product_id INT, stars INT)"
+    )
+    with pytest.raises(PillarboxError, match=r"PB-210.*reviews"):
+        require_triggers(catalog.builder)
+
+    catalog.box.install()
+    catalog.assert_exact()
+    catalog.execute("INSERT INTO reviews VALUES (1, 2, 3)")
+    catalog.assert_exact()
+
+
+@on_databases("postgres")
+def test_no_marker_is_lost_while_the_clock_stands_still(
+    create_catalog: Callable[..., Catalog], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pillarbox.db.migrations.triggers.postgres._MARKER_ID", str(2**60))
+    catalog = create_catalog()
+    catalog.assert_exact()
+    catalog.execute("INSERT INTO products (id, name) VALUES (1, 'lamp'), (2, 'desk'), (3, 'sofa')")
     catalog.assert_exact()
