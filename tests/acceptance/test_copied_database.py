@@ -9,6 +9,8 @@ from sqlalchemy import MetaData, NullPool, create_engine, make_url
 
 from pillarbox import Consumer, Received, install, relay_for
 from pillarbox.core.consumer.threads import heartbeat
+from pillarbox.core.inbox.sql import heartbeats
+from pillarbox.db.sql.home import record_home
 from pillarbox.errors import BrokerMismatchError, PillarboxError
 from pillarbox_lab.proxy import FaultProxy
 from services.access import fresh_database, unique
@@ -299,3 +301,23 @@ def test_a_damaged_record_is_refused_until_the_database_is_accepted(postgres_url
 
     assert inline.run("accept-database", "--table-prefix", "shop_", "--reason", "repair", env=shop.env).code == 0
     publish(shop)
+
+
+def test_a_consumer_prevents_discarding_unless_it_waits_on_a_copy(
+    postgres_url: str, copy: Copy, inline: Inline
+) -> None:
+    def is_in_use(url: str, *, has_connected: bool) -> bool:
+        with create_engine(url, poolclass=NullPool).begin() as connection:
+            heartbeats.write(connection, "mailer", "host", heartbeats.Report(has_connected=has_connected))
+        command = ("discard-unfinished", "--database", url, "--reason", "staging")
+        name = inline.run(*command, "--dry-run", "--json").json["database"]
+        return "is using this database" in " ".join(inline.run(*command, "--confirm", name).err.split())
+
+    Shop.create(postgres_url, "database")
+    with create_engine(postgres_url, poolclass=NullPool).begin() as connection:
+        record_home(connection, "inbox")
+    staging = copy(postgres_url)
+
+    assert is_in_use(postgres_url, has_connected=False)
+    assert is_in_use(staging, has_connected=True)
+    assert not is_in_use(staging, has_connected=False)

@@ -1,0 +1,149 @@
+"""A database is the recorded one if it has the recorded identity, or one of the recorded addresses."""
+
+import json
+
+import pytest
+from sqlalchemy import URL, NullPool, create_engine, make_url
+
+from pillarbox import install
+from pillarbox.brokers.publishing import BrokerIdentity
+from pillarbox.brokers.resolved import ResolvedBroker
+from pillarbox.core.relay.sql.broker_registry import list_names
+from pillarbox.db.migrations.scripts import Part
+from pillarbox.db.sql import home
+from pillarbox.db.sql.outbox_state import write_state
+from pillarbox.errors import BrokerMismatchError, SchemaMismatchError
+from pillarbox.ops.repair.sql.copies import accept_original, accept_test_copy
+from tests.support.databases.migrations import on_databases
+from tests.support.databases.revisions import CURRENT
+
+pytestmark = pytest.mark.matrix("each_case_and_database")
+
+TABLES = {"outbox": "pillarbox_state", "inbox": "pillarbox_inbox_pruning"}
+ELSEWHERE = {"identity": "another server", "addresses": ["another address"]}
+
+
+def run(url: str | URL, function, *arguments, **options):
+    with create_engine(url, poolclass=NullPool).begin() as connection:
+        return function(connection, *arguments, **options)
+
+
+def edit_record(url: str, part: Part, **changes: object) -> None:
+    """Make the record look as if it came from another database."""
+    with create_engine(url, poolclass=NullPool).begin() as connection:
+        stored = connection.exec_driver_sql(f"SELECT home FROM {TABLES[part]}").scalar_one()
+        connection.exec_driver_sql(f"UPDATE {TABLES[part]} SET home = %s", (json.dumps(json.loads(stored) | changes),))
+
+
+@pytest.fixture
+def url(database_url: str) -> str:
+    install(database_url)
+    for part in TABLES:
+        run(database_url, home.record_home, part)
+    return database_url
+
+
+@on_databases("postgres", "mysql", "mariadb")
+def test_the_identity_tells_apart_two_servers_with_a_database_of_the_same_name(url: str, database_name: str) -> None:
+    server = {
+        "postgres": "SELECT system_identifier FROM pg_control_system()",
+        "mysql": "SELECT @@server_uuid",
+        "mariadb": "SELECT CONCAT(@@hostname, ':', @@port)",
+    }
+    server_id = run(url, lambda connection: connection.exec_driver_sql(server[database_name]).scalar_one())
+    assert run(url, home.read_home, "outbox").identity.startswith(f"{server_id}/")
+
+
+@on_databases("postgres")
+@pytest.mark.parametrize("part", TABLES)
+def test_a_failover_is_accepted_at_each_address_that_was_used_before(url: str, part: Part) -> None:
+    direct = make_url(url)
+    by_name = direct.set(host="localhost")
+    edit_record(url, part, identity="the old primary")
+    assert run(by_name, home.record_home, part)
+
+    for address in (direct, by_name):
+        assert not run(address, home.record_home, part)
+
+    edit_record(url, part, identity="the old primary")
+    for address in (direct, by_name):
+        assert not run(address, home.describe_copy, part)
+
+
+@on_databases("postgres")
+def test_each_host_of_a_url_counts_and_the_newest_addresses_are_kept(url: str) -> None:
+    direct = make_url(url)
+    hosts = [f"{host}:{direct.port}" for host in (direct.host, "localhost")]
+    edit_record(url, "outbox", addresses=[f"pod-{number}" for number in range(100)])
+    run(direct._replace(host=None, port=None).update_query_dict({"host": hosts}), home.record_home, "outbox")
+
+    edit_record(url, "outbox", identity="the old primary")
+    for address in (direct, direct.set(host="localhost")):
+        assert not run(address, home.describe_copy, "outbox")
+    assert len(run(url, home.read_home, "outbox").addresses) < 100
+
+
+@on_databases("postgres")
+def test_an_accepted_database_forgets_the_originals_addresses(url: str) -> None:
+    """Otherwise a dump that is restored at the old address would count as the original too."""
+    own = run(url, home.read_home, "outbox")
+    for part in TABLES:
+        edit_record(url, part, **ELSEWHERE)
+
+    run(url, accept_original, by="ann", reason="moved")
+    assert [run(url, home.read_home, part) for part in TABLES] == [own, own]
+
+
+@on_databases("postgres")
+def test_a_test_system_and_its_own_copy_refuse_each_broker_of_the_original(url: str) -> None:
+    def is_refused(part: Part, broker: str) -> bool:
+        try:
+            run(url, home.record_home, part, brokers=["redis://own/", broker])
+        except BrokerMismatchError:
+            return True
+        return False
+
+    tasks = BrokerIdentity("redis", ("tasks:6379",))
+    run(url, write_state, task_brokers=json.dumps({"celery": tasks}))
+    for broker in ("redis://first/", "redis://second/"):
+        run(url, home.record_home, "inbox", brokers=[broker])
+    brokers = [("outbox", str(tasks)), ("inbox", "redis://first/"), ("inbox", "redis://second/")]
+
+    run(url, accept_test_copy)  # This is still the original.
+    assert not any(run(url, home.read_home, part).refused_brokers for part in TABLES)
+
+    for _ in range(2):
+        for part in TABLES:
+            edit_record(url, part, **ELSEWHERE)
+        run(url, accept_test_copy)
+        assert [each for each in brokers if is_refused(*each)] == brokers
+
+    assert not is_refused("inbox", "redis://third/")
+    assert is_refused("inbox", "redis://first/")
+
+
+def test_outdated_tables_must_be_migrated_before_they_are_accepted(sqlite_url: str) -> None:
+    install(sqlite_url, revision=CURRENT - 1)
+    with pytest.raises(SchemaMismatchError):
+        run(sqlite_url, accept_original, by="ann", reason="moved")
+
+
+def test_a_consumers_broker_is_recorded_by_each_host_without_credentials_and_options() -> None:
+    broker = ResolvedBroker.of("amqp://ann:secret@First:5672,second:5672/shop?heartbeat=5")
+    assert broker.list_addresses() == ["amqp://first:5672/shop", "amqp://second:5672/shop"]
+
+
+@pytest.mark.parametrize(
+    ("original", "other", "may_be_same"),
+    [
+        ((("a", "b"),), (("c", "b"),), True),
+        ((("a",), "shop"), (("a",), "staging"), False),
+        ((("a",), "", "id"), (("b",), "", "id"), True),
+        ((("a",), "", "id"), (("a",), "", "other id"), False),
+        ((("a",), "", "name", "4.0"), (("a",), "", "other name", "4.1"), True),
+    ],
+    ids=["one address", "other namespace", "same ID", "other ID", "same address and no ID"],
+)
+def test_which_broker_may_be_the_originals(original: tuple, other: tuple, may_be_same: bool) -> None:
+    first, second = (list_names([None, BrokerIdentity("amqp", *fields)]) for fields in (original, other))
+    assert bool(first & second) == may_be_same
