@@ -8,10 +8,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from confluent_kafka import KafkaError
+from confluent_kafka import KafkaError, murmur2
 
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
 from pillarbox.brokers.kafka.url import gapless_config, parse_kafka_url
+from pillarbox.brokers.partitioning import PartitionCount
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unknown, Withheld
 from pillarbox.errors import InvalidUrlError
 from pillarbox.events.message import Message
@@ -142,3 +143,61 @@ def test_nothing_is_retried_after_a_failure_that_identifies_no_message() -> None
 def test_produced_messages_are_unknown_at_the_deadline_and_the_rest_withheld() -> None:
     outcomes = publish(messages(TOPIC, 6, keys=2), timeout=1, gapless=[SilentProducer(lambda _: None)])
     assert kinds(outcomes) == [Unknown, Unknown] + [Withheld] * 4
+
+
+class TwoPartitions(ScriptedProducer):
+    """Describes a topic with two partitions, and confirms each message in the one that was chosen for it."""
+
+    def __init__(self) -> None:
+        super().__init__(lambda _: None)
+        self.batches: list[list[int]] = []
+
+    def list_topics(self, name: str, timeout: float) -> Any:
+        cluster = super().list_topics(name, timeout)
+        cluster.topics[name].partitions[1] = cluster.topics[name].partitions[0]
+        return cluster
+
+    def produce(self, topic: str, value: bytes, key: str | None, partition: int, report: Any, *rest: object) -> None:
+        self.queue.append((partition, report))
+
+    def flush(self, timeout: float) -> int:
+        queue, self.queue = self.queue, []
+        self.batches.append([partition for partition, _ in queue])
+        for partition, report in queue:
+            report(None, SimpleNamespace(partition=lambda number=partition: number, offset=lambda: 0))
+        return 0
+
+
+def publish_to(publisher: KafkaPublisher, *partitions: int) -> list[type[Outcome]]:
+    """Publish one message for each entry, with the key that belongs into that one of two partitions."""
+    keys = {murmur2(key.encode(), 2): key for key in "abcdefgh"}
+    batch = messages(TOPIC, len(partitions))
+    return kinds(publisher.publish([each._replace(key=keys[n]) for each, n in zip(batch, partitions, strict=True)]))
+
+
+def test_each_partition_is_primed_separately() -> None:
+    producer = TwoPartitions()
+    client = ClientByKind(metadata=[producer], gapless=[producer])
+    publisher = KafkaPublisher(client.url, timeout=5, client=client)
+
+    publish_to(publisher, 0)
+    publish_to(publisher, 0, 0, 1, 1)
+    assert producer.batches == [[0], [0, 0, 1], [1]]
+
+
+def test_a_relays_keys_move_only_with_its_record_and_then_get_a_new_producer() -> None:
+    first, second = TwoPartitions(), TwoPartitions()
+    client = ClientByKind(metadata=[first], gapless=[first, second], isolated=[first, second])
+    publisher = KafkaPublisher(client.url, timeout=5, client=client)
+    publisher.partition_counts.recorded = {}
+    assert publish_to(publisher, 1) == [Withheld]
+    assert publisher.partition_counts.changed == {TOPIC.name: (2, False)}
+
+    publisher.partition_counts.recorded = {TOPIC.name: PartitionCount(1, 1)}  # The topic has grown since.
+    assert publish_to(publisher, 1) == [Withheld]
+
+    for used in (1, 2):
+        publisher.partition_counts.recorded = {TOPIC.name: PartitionCount(used, 2)}
+        assert publish_to(publisher, 1) == [Confirmed]
+
+    assert (first.batches, second.batches, client.producer("isolated")) == ([[0]], [[1]], second)
