@@ -10,7 +10,10 @@ from pillarbox.core.retention.sql.archive import create_archive
 from pillarbox.db.migrations.offline import ddl
 from pillarbox.ops.doctor import Options, examine
 from pillarbox.support.config import Config
-from tests.support.databases.migrations import execute
+from services.access import fresh_database
+from tests.support.databases.accounts import Accounts
+from tests.support.databases.accounts import accounts as accounts
+from tests.support.databases.migrations import execute, on_databases
 from tests.support.databases.revisions import CURRENT, run_script
 
 _CREATE_ROLE = "DO $$ BEGIN CREATE ROLE {}; EXCEPTION WHEN duplicate_object OR unique_violation THEN NULL; END $$"
@@ -54,6 +57,26 @@ def test_a_migration_closes_only_pillarboxs_tables(
     assert list_open_tables(supabase) == ["products"]
 
 
+@on_databases("postgres")
+def test_a_migration_leaves_other_roles_and_schemas_alone_and_revokes_what_was_passed_on(
+    database_url: str, accounts: Accounts
+) -> None:
+    service = accounts.create("service")
+    install(database_url, revision=CURRENT - 1)
+    accounts.execute(
+        *map(_CREATE_ROLE.format, ("anon", "authenticated")),
+        "CREATE SCHEMA other CREATE TABLE pillarbox_event (id int)",
+        f"GRANT SELECT ON pillarbox_event, other.pillarbox_event TO anon, {service} WITH GRANT OPTION",
+        "SET ROLE anon",
+        "GRANT SELECT ON pillarbox_event TO authenticated",
+    )
+    install(database_url)
+
+    grants = [("anon", "public"), ("authenticated", "public"), ("anon", "other"), (service, "public")]
+    can_read = ", ".join(f"has_table_privilege('{role}', '{name}.pillarbox_event', 'SELECT')" for role, name in grants)
+    assert accounts.execute(f"SELECT {can_read}") == [(False, False, True, True)]
+
+
 def test_the_archive_is_closed_when_it_is_created(supabase: Engine) -> None:
     install(supabase)
     with supabase.begin() as connection:
@@ -76,3 +99,14 @@ def test_the_doctor_reports_each_later_grant_and_its_fix_removes_them(supabase: 
     for statement in statements:
         execute(supabase, statement)
     assert check() == ("pass", [])
+
+
+def test_the_doctor_also_looks_at_the_consumers_database(supabase: Engine, postgres_url: str) -> None:
+    install(supabase, ["inbox"])
+    execute(supabase, "GRANT SELECT ON pillarbox_inbox_parked TO anon")
+    with fresh_database(postgres_url) as outbox_url:
+        install(outbox_url)
+        options = Options(only=["public-roles"], inbox=postgres_url)
+        (result,) = examine(Config(database=outbox_url), options).results
+
+    assert [each.fix for each in result.evidence if each.fix] == ["REVOKE ALL ON pillarbox_inbox_parked FROM anon;"]

@@ -105,6 +105,13 @@ def test_a_dead_letter_keeps_holding_the_events_that_do_not_fit_into_one_form(
     assert dashboard.states() == {"DISCARDED": 7}
 
 
+def test_the_held_events_of_each_selected_failure_are_discarded(dashboard: DashboardHarness) -> None:
+    dashboard.block("a", "b", behind=2)
+
+    dashboard.open("discard?to=orders&held=1").send(number="6")
+    assert dashboard.states() == {"DISCARDED": 6}
+
+
 def test_a_replay_never_includes_the_held_events(dashboard: DashboardHarness) -> None:
     dashboard.block("a", behind=2)
 
@@ -156,6 +163,27 @@ def test_a_result_that_the_call_has_returned_cannot_be_replaced(dashboard: Dashb
     dashboard.open(f"resolve?effect={EFFECT_ID}").assert_text("Nothing is left to do here")
 
 
+@pytest.mark.parametrize(
+    ("finished", "unfinished", "is_corrected"),
+    [("billing", "stock", False), ("stock", "billing", True), ("stock", "tax", True), ("stock", None, False)],
+)
+def test_a_result_can_be_corrected_until_its_own_consumer_or_else_every_consumer_has_finished(
+    dashboard: DashboardHarness, inline: Inline, finished: str, unfinished: str | None, is_corrected: bool
+) -> None:
+    def run(*arguments: str) -> int:
+        return inline.run(*arguments, env=dashboard.shop.env).code
+
+    for outcome in (["--not-done"], ["--done", "1"]):  # Only the last decision counts.
+        dashboard.add_effect_in_doubt(EVENT_ID)
+        assert run("effects", "resolve", EFFECT_ID, *outcome) == 0
+
+    for consumer in filter(None, (finished, unfinished)):
+        dashboard.shop.park(parked_event(EVENT_ID, "a", "KeyError"), consumer=consumer)
+    assert run("failures", "discard", EVENT_ID, "--consumer", finished, "--reason", "test", "--yes") == 0
+
+    assert (run("effects", "resolve", EFFECT_ID, "--done", "2", "--force") == 0) == is_corrected
+
+
 def test_a_form_changes_nothing_after_a_command_has_resolved_its_effect(
     dashboard: DashboardHarness, inline: Inline
 ) -> None:
@@ -184,6 +212,7 @@ def test_the_first_call_stays_in_the_timeline_after_it_was_repeated(dashboard: D
     Effects("billing", dashboard.engine).call(EVENT_ID, "charge", lambda key: 7)
 
     page.go(f"event?id={EVENT_ID}").assert_text("an earlier attempt was unknown", "TimeoutError", "done (attempt 2)")
+    page.go(f"resolve?effect={EFFECT_ID}").assert_text("Nothing is left to do here")  # The call has returned it.
 
 
 # Other statements

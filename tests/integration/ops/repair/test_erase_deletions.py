@@ -1,7 +1,7 @@
 """`erase` refuses while the event that deletes a person from a copy is unbuilt, unsent, unread or unfinished."""
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any
@@ -9,11 +9,13 @@ from typing import Any
 import pytest
 
 from pillarbox import Event, Received, relay_for
-from pillarbox.core.retention.consumer_delays import Delay, Waits
+from pillarbox.brokers.subscriptions import Subscription
+from pillarbox.core.inbox.sql import heartbeats
+from pillarbox.core.retention.consumer_delays import ConsumerDelays, Delay, Evidence, Waits
 from pillarbox.core.retention.routes import Route
 from pillarbox.core.rows.background import BackgroundBuilder
-from pillarbox.db.markers import ROW, Priority
-from pillarbox.db.schema import outbox_receipt
+from pillarbox.db.markers import FORCED_ROW, ROW, Priority
+from pillarbox.db.schema import inbox_consumer, outbox_receipt
 from pillarbox.ops.repair import erase_everywhere
 from pillarbox.ops.repair.sql import erase as erase_sql
 from services.waiting import wait_until
@@ -87,6 +89,11 @@ class Application(Catalog):
         assert self.count_addresses() == before
 
 
+def report_delays(monkeypatch: pytest.MonkeyPatch, list_delays: Callable[[], list[Delay]]) -> None:
+    delays = SimpleNamespace(measure=lambda *_, **__: Waits(list_delays(), 0.0))
+    monkeypatch.setattr(erase_everywhere, "create_delays", lambda _config: delays)
+
+
 @pytest.fixture
 def application(database_url: str, inline: Inline, monkeypatch: pytest.MonkeyPatch) -> Iterator[Application]:
     monkeypatch.setattr(erase_sql, "_BUILD_SECONDS", 0.0)
@@ -126,14 +133,38 @@ def test_a_slow_marker_delays_the_erasure_only_if_it_may_release_the_stored_dele
         application.execute("DELETE FROM pillarbox_marker")
 
     own = [(Priority.FAILED, ROW, "1"), (Priority.BACKFILL, ROW, "1"), (Priority.FAILED, "a relation", "5")]
-    for marker in [*own, (Priority.REQUEST, ROW, "")]:
+    others = [(Priority.RELATED, "a relation", "5"), (Priority.REQUEST, ROW, "")]
+    for marker in [*own, (Priority.BACKFILL, FORCED_ROW, "1"), *others]:
         with marked(*marker):
             assert application.erase("--dry-run").code == 1
             assert application.run("erase", "product", "10", "--dry-run").code == 0
 
-    for marker in [(Priority.FAILED, ROW, "2"), (Priority.BACKFILL, ROW, "2")]:
+    for marker in [(Priority.FAILED, ROW, "2"), (Priority.BACKFILL, ROW, "2"), (Priority.FAILED, FORCED_ROW, "2")]:
         with marked(*marker):
             assert application.erase("--dry-run").code == 0
+
+    with marked(Priority.FAILED, ROW, "1"):
+        application.execute("UPDATE pillarbox_marker SET publication = 'other'")
+        assert application.erase("--dry-run").code == 0
+
+
+@on_databases("postgres")
+def test_a_stored_deletion_is_found_whichever_characters_its_aggregate_has(
+    database_url: str, inline: Inline, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def erase(name: str) -> Finished:
+        return inline.run("erase", "user", name, "--dry-run", "--database", database_url)
+
+    catalog = Catalog(database_url, lambda row, _: Event({}, type="changed", aggregate=("user", row.name)), key="id")
+    catalog.execute("INSERT INTO products (id, name) VALUES (1, 'zoé')")
+    catalog.builder.build_all()
+    with catalog.builder.lock() as tables:
+        tables.mark(Priority.FAILED, ROW, ["1"])
+    catalog.engine.dispose()
+
+    monkeypatch.setattr(erase_sql, "_BUILD_SECONDS", 0.0)
+    erase("zoé").assert_stderr("has changes without an event")
+    assert "has changes without an event" not in erase("zo%").err
 
 
 @on_databases("sqlite")
@@ -143,13 +174,14 @@ def test_without_triggers_a_stored_deletion_must_be_published_first(database_url
     BackgroundBuilder([catalog.builder], "relay", catalog.engine).build_all(list(Priority), bool)
     catalog.execute("DELETE FROM products")
 
-    def erase() -> Finished:
+    def erase(key: str = "1") -> Finished:
         relay_for(database_url, "database", retention=None).run(until_empty=True)
         return inline.run(
-            "erase", "product", "1", "--yes", "--database", database_url, env={"PILLARBOX_BROKER": "database"}
+            "erase", "product", key, "--yes", "--database", database_url, env={"PILLARBOX_BROKER": "database"}
         )
 
     assert "still stores the aggregate's deletion" in " ".join(erase().err.split())
+    assert "still stores" not in " ".join(erase("2").err.split())
     list(catalog.builder.check())
     assert "still stores" not in " ".join(erase().err.split())
     catalog.engine.dispose()
@@ -214,6 +246,11 @@ def test_an_added_event_that_has_failed_is_given_up_only_on_request(inline: Inli
         ([Delay("stock", None, route=Route(["kafka"], ["invoices"]))], [], False),
         ([Delay("stock", 0, "orders", waiting=5)], [], True),  # RabbitMQ does not report the age.
         ([Delay("stock", 0, "orders", waiting=5), Delay("stock", 2)], [], False),
+        ([Delay("stock", 0, "orders", waiting=5), Delay("tax", 2)], [], True),
+        ([Delay("stock", None, "orders", waiting=5), Delay("stock", 2)], [], True),
+        ([Delay("stock", 0, "orders")], [], False),
+        ([Delay("stock", None)], [], True),
+        ([Delay("stock", 60)], ["tax"], True),
     ],
 )
 def test_who_may_not_have_had_an_event_of_a_minute_ago(delays: list[Delay], idle: list[str], is_behind: bool) -> None:
@@ -224,9 +261,7 @@ def test_who_may_not_have_had_an_event_of_a_minute_ago(delays: list[Delay], idle
 def test_an_unread_deletion_delays_the_erasure_although_older_events_are_read(
     application: Application, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    an_hour_behind = Waits([Delay("search", 3_600)], 0.0, [])
-    delays = SimpleNamespace(measure=lambda *_, **__: an_hour_behind)
-    monkeypatch.setattr(erase_everywhere, "create_delays", lambda _config: delays)
+    report_delays(monkeypatch, lambda: [Delay("search", 3_600)])
     set_age(application.engine, 1, outbox_receipt.c.sent_at)
     assert application.erase("--dry-run").code == 0
 
@@ -234,3 +269,70 @@ def test_an_unread_deletion_delays_the_erasure_although_older_events_are_read(
     application.builder.build_all()
     application.publish()
     application.assert_refused("in rows may be unread by search")
+
+
+@on_databases("sqlite")
+def test_an_erasure_can_be_repeated_while_a_consumer_is_behind(
+    application: Application, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert application.erase().code == 0
+    report_delays(monkeypatch, lambda: [Delay("search", None)])
+    assert application.erase().code == 0
+
+
+@on_databases("sqlite")
+def test_each_destination_of_the_aggregate_must_have_been_read(
+    application: Application, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with application.engine.begin() as connection:
+        application.box.add(connection, Event({}, type="changed", aggregate=("product", 1)), to="audit")
+    application.publish()
+
+    for destination in ("rows", "audit"):
+        delay = Delay("search", None, route=Route(["kafka"], [destination]))
+        report_delays(monkeypatch, lambda delay=delay: [delay])
+        application.assert_refused(f"in {destination} may be unread by search")
+
+
+@on_databases("sqlite")
+def test_an_event_that_is_parked_while_the_broker_is_asked_delays_the_erasure(
+    application: Application, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def park_and_acknowledge() -> list[Delay]:
+        Shop(application.url, "database").park(parked_event(event_id, "1", "TimeoutError"))
+        return []
+
+    [(event_id,)] = application.execute("SELECT event_id FROM pillarbox_event WHERE aggregate_id = '1'")
+    report_delays(monkeypatch, park_and_acknowledge)
+    application.erase().assert_stderr("has not finished")
+
+
+@on_databases("sqlite")
+def test_a_deletion_that_is_built_while_the_erasure_waits_must_be_sent_first(
+    application: Application, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = SimpleNamespace(monotonic=lambda: 0.0, sleep=lambda _: application.builder.build_all())
+    monkeypatch.setattr(erase_sql, "time", clock)
+    application.execute("DELETE FROM products WHERE id = 1")
+    application.erase().assert_stderr("1 unsent event")
+
+
+@on_databases("sqlite")
+@pytest.mark.parametrize(
+    ("waiting", "problem", "code"),
+    [((0, 0), "", 0), ((0, 5), "", 1), ((0, 0), "some queues are hidden", 1)],
+    ids=["idle", "one source waits", "incomplete answer"],
+)
+def test_a_stopped_consumer_delays_nothing_only_if_the_broker_has_nothing_for_it(
+    application: Application, monkeypatch: pytest.MonkeyPatch, waiting: tuple[int, int], problem: str, code: int
+) -> None:
+    sources = ("rows", "audit")
+    with application.engine.begin() as connection:
+        connection.exec_driver_sql("DELETE FROM pillarbox_inbox_consumer")
+        heartbeats.write(connection, "search", "host", heartbeats.Report(broker="database", sources=sources))
+    set_age(application.engine, 1, inbox_consumer.c.seen_at)
+
+    groups = [Subscription("search", source, 0, count, 0.0) for source, count in zip(sources, waiting, strict=True)]
+    evidence = Evidence(subscriptions=groups, broker_problem=problem, broker="database")
+    monkeypatch.setattr(ConsumerDelays, "_ask_broker", lambda *_: evidence)
+    assert application.erase("--dry-run").code == code

@@ -124,4 +124,35 @@ def test_only_a_shown_error_of_the_same_type_fits() -> None:
     assert fits(failure("OSError: code 0x80070002"), shown)
     assert not fits(failure("OSError: code 0x80070003"), shown)
     assert not fits(failure("OSError: code 0x80070002", event_type="other"), shown)
+    assert not fits(failure("OSError: code 0x80070002")._replace(destination="other"), shown)
     assert not fits(failure("OSError: refused"), shown)
+
+
+def test_a_value_fits_only_in_its_own_place_and_group() -> None:
+    shown = hash_shown(preview("ApiError: 410 for 503", "ApiError: 404 for 500", "OtherError: 429 for 503"))
+
+    assert fits(failure("ApiError: 404 for 503"), shown)
+    for error in ("ApiError: 503 for 503", "ApiError: 500 for 500", "ApiError: 429 for 503"):
+        assert not fits(failure(error), shown), error
+
+
+@pytest.mark.parametrize(
+    ("values", "states", "varies"),
+    [
+        (["81726354", "19283746"], ["RETRY", "DEAD"], True),
+        (["81726354", "19283746"], ["DEAD", "DEAD"], False),
+        (["81726354", "503"], ["RETRY", "RETRY"], False),
+        (["14:00:07", "503"], ["RETRY", "RETRY"], False),
+        (["42P01"], ["RETRY"], False),
+        (["ORA-00060"], ["RETRY"], False),
+        (["100503"], ["RETRY"], False),
+    ],
+)
+def test_any_value_fits_only_where_all_retries_have_an_id_or_a_time(
+    values: list[str], states: list[str], varies: bool
+) -> None:
+    grouper = Grouper()
+    for value, state in zip(values, states, strict=True):
+        grouper.add(failure(f"ApiError: got {value}", state))
+
+    assert fits(failure("ApiError: got 410"), hash_shown(grouper.result())) == varies

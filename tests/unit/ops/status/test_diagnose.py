@@ -146,3 +146,20 @@ def test_each_cause_that_a_rule_names_is_described() -> None:
 def test_the_dashboard_has_a_button_or_none_for_each_repair() -> None:
     template = (files("pillarbox.ops.dashboard") / "templates" / "now.html").read_text(encoding="utf-8")
     assert [repair for repair in get_args(Repair) if f'"{repair}": ' not in template] == []
+
+
+@pytest.mark.parametrize(("mode", "subjects"), [("polling", ["grown", "grown too"]), ("debezium", [])])
+def test_unused_partitions_are_reported_for_each_topic_that_a_relay_still_uses(mode: str, subjects: list[str]) -> None:
+    counts = {"full": (4, 4), "grown": (4, 5), "abandoned": (2, 6), "grown too": (2, 6)}
+    destinations = dict.fromkeys(counts.keys() - {"abandoned"}, NOW)
+    findings = diagnose(facts(relay(), mode=mode, partition_counts=counts, destinations=destinations))
+    assert [finding.subject for finding in findings if finding.cause == "unused-partitions"] == subjects
+
+
+def test_the_commands_for_a_copied_inbox_name_its_database() -> None:
+    copies = {"outbox": "a copy", "inbox": "a copy"}
+    findings = diagnose(facts(relay(), database="outbox", copies=copies, urls={"inbox": "mysql://inbox"}))
+    commands = {finding.subject: finding.commands for finding in findings if finding.cause == "copied-database"}
+
+    assert [command.endswith("--database mysql://inbox") for command in commands["inbox"]] == [True, True]
+    assert not any("--database" in command for command in commands["outbox"])
