@@ -185,7 +185,9 @@ def test_webhooks_need_the_chosen_start_of_their_second_source_only_once(
     with pytest.raises(StartNotChosenError, match="its new source 'second'"):
         run("first", "second")
 
-    run("first", "second", start_at="latest")
+    run("second", start_at="latest")
+    redis.client.delete("first")
+    store_entry(redis, "first", hours_ago=25)
     run("first", "second")
 
 

@@ -302,6 +302,23 @@ def test_mariadb_moves_an_event_if_a_locked_one_hides_the_event_that_has_overtak
     assert errors == []
 
 
+@on_drivers("mariadb-pymysql")
+@pytest.mark.parametrize("is_overtaken", [False, True])
+def test_mariadb_looks_past_a_transactions_own_events_of_a_key(item: Item, is_overtaken: bool) -> None:
+    following = Item(item.engine)
+    with item.engine.connect() as connection:
+        for name in ("first", "second", "mine"):
+            item.add(connection, name)
+        (item if is_overtaken else following).overtake()
+        item.update(connection, "mine")
+        row_ids = item.row_ids(connection)
+        connection.commit()
+        has_moved = item.row_ids(connection)[-3:] != row_ids[:3]
+
+    assert has_moved == is_overtaken
+    assert item.queued() == ["other"] * is_overtaken + ["first", "second", "mine"]
+
+
 @on_drivers("mysql-pymysql", "mariadb-pymysql")
 def test_events_move_in_a_session_with_safe_updates(item: Item) -> None:
     second = Item(item.engine)
