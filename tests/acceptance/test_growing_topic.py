@@ -42,6 +42,10 @@ class Catalog:
         self.change_all()
         relay_for(self.database, self.broker).run(until_empty=True)
 
+    def is_published(self) -> bool:
+        with self.engine.connect() as connection:
+            return not connection.exec_driver_sql("SELECT 1 FROM pillarbox_ready").first()
+
     def create_consumer(self) -> Consumer:
         consumer = Consumer(
             self.group,
@@ -122,8 +126,13 @@ def test_keys_stay_in_their_partitions_until_the_old_events_are_read(catalog: Ca
     catalog.publish_change()
     assert catalog.list_latest_partitions() == {0, 1}
 
-    assert catalog.use_partitions("--force").code == 0
-    catalog.publish_change()
+    with relay_for(catalog.database, catalog.broker).running():  # This relay has the old count in its cache.
+        catalog.change_all()
+        wait_until(catalog.is_published)
+        assert catalog.use_partitions("--force").code == 0
+        catalog.change_all()
+        wait_until(catalog.is_published)
+
     assert catalog.list_latest_partitions() == set(range(6))
     assert not catalog.list_advice()
 
@@ -166,6 +175,24 @@ def test_a_recreated_topic_uses_all_its_partitions(catalog: Catalog, count: int)
     catalog.recreate(count)
     catalog.publish_change()
     assert catalog.list_latest_partitions() == set(range(count))
+
+
+def test_a_topic_counts_as_recreated_only_if_all_its_old_partitions_are_known_to_be_empty(
+    catalog: Catalog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def time_out(*_arguments: object, **_options: object) -> None:
+        raise TimeoutError
+
+    with catalog.engine.begin() as connection:
+        Outbox().add(connection, Event({}, type="changed", key="leaves a partition empty"), catalog.topic)
+    relay_for(catalog.database, catalog.broker).run(until_empty=True)
+    catalog.grow(6)
+    catalog.publish_change()
+    assert catalog.list_latest_partitions() == {0, 1}
+
+    monkeypatch.setattr(AdminClient, "list_offsets", time_out)
+    catalog.publish_change()
+    assert catalog.list_latest_partitions() == {0, 1}
 
 
 def test_the_command_refuses_an_unknown_topic(catalog: Catalog) -> None:
