@@ -1,6 +1,7 @@
 """A database is the recorded one if it has the recorded identity, or one of the recorded addresses."""
 
 import json
+from contextlib import closing
 
 import pytest
 from sqlalchemy import URL, NullPool, create_engine, make_url
@@ -8,14 +9,20 @@ from sqlalchemy import URL, NullPool, create_engine, make_url
 from pillarbox import install
 from pillarbox.brokers.publishing import BrokerIdentity
 from pillarbox.brokers.resolved import ResolvedBroker
-from pillarbox.core.relay.sql.broker_registry import list_names
+from pillarbox.core.relay.sql.broker_registry import BrokerGuard, list_names, read_task_brokers
+from pillarbox.core.relay.sql.store import SqlStore
+from pillarbox.db.connections.engines import create_own_engine
 from pillarbox.db.migrations.scripts import Part
 from pillarbox.db.sql import home
 from pillarbox.db.sql.outbox_state import write_state
 from pillarbox.errors import BrokerMismatchError, SchemaMismatchError
+from pillarbox.ops.repair.sql import unfinished
 from pillarbox.ops.repair.sql.copies import accept_original, accept_test_copy
+from pillarbox.support.config import Config
+from pillarbox.wiring.databases import open_tables
 from tests.support.databases.migrations import on_databases
 from tests.support.databases.revisions import CURRENT
+from tests.support.deadlines import FOREVER
 
 pytestmark = pytest.mark.matrix("each_case_and_database")
 
@@ -118,8 +125,33 @@ def test_a_test_system_and_its_own_copy_refuse_each_broker_of_the_original(url: 
         run(url, accept_test_copy)
         assert [each for each in brokers if is_refused(*each)] == brokers
 
+    assert run(url, read_task_brokers, ()) == {}  # The test system's relays record their own.
     assert not is_refused("inbox", "redis://third/")
     assert is_refused("inbox", "redis://first/")
+
+
+@on_databases("postgres")
+def test_a_test_systems_relay_sends_no_task_to_the_originals_broker(url: str) -> None:
+    original, own = (BrokerIdentity("redis", (address,)) for address in ("production:6379", "staging:6379"))
+    run(url, home.move_home, "outbox", list_names([original]))
+
+    with closing(SqlStore(create_own_engine(url), relay_id="relay", lease=FOREVER)) as store:
+        guard = BrokerGuard(store.broker_registry, None, {"celery:mail": own, "celery:shop": original}, interval=1)
+        assert "the original uses the same broker" in str(guard.check(0, 0.0))
+
+
+@on_databases("postgres")
+def test_a_copy_stays_refused_until_all_of_its_work_is_discarded(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupt(*_arguments: object, **_options: object) -> None:
+        raise KeyboardInterrupt
+
+    for part in TABLES:
+        edit_record(url, part, **ELSEWHERE)
+    monkeypatch.setattr(unfinished, "_discard_parked", interrupt)
+    with open_tables(Config(database=url)) as transactions, pytest.raises(KeyboardInterrupt):
+        unfinished.discard_unfinished(transactions, by="ann", reason="staging")
+
+    assert all(run(url, home.describe_copy, part) for part in TABLES)
 
 
 def test_outdated_tables_must_be_migrated_before_they_are_accepted(sqlite_url: str) -> None:

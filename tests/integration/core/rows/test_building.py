@@ -54,6 +54,24 @@ def test_each_change_of_a_row_or_its_relations_reaches_the_copy(catalog: Catalog
         assert catalog.copy() != before, statement
 
 
+@pytest.mark.matrix("each_case_and_database")
+@on_databases("sqlite", "postgres", "mysql")
+def test_a_related_row_can_leave_its_parent_and_have_a_negative_key(catalog: Catalog) -> None:
+    catalog.execute("DROP TABLE reviews", "CREATE TABLE reviews (id INT PRIMARY KEY, product_id INT, stars INT)")
+    catalog.box.install()
+    catalog.assert_exact()
+    for statement in (
+        "INSERT INTO products (id, name) VALUES (-1, 'sample')",
+        "INSERT INTO reviews VALUES (1, NULL, 5)",
+        "UPDATE reviews SET product_id = -1",
+        "UPDATE reviews SET product_id = NULL",
+        "DELETE FROM reviews",
+    ):
+        catalog.execute(statement)
+        catalog.builder.build(Priority.LIVE)
+        assert catalog.copy() == catalog.rows(), statement
+
+
 def test_a_subclass_and_its_own_table_are_published(catalog: Catalog) -> None:
     with Session(catalog.engine) as session, session.begin():
         session.add(Book(id=7, pages=10))
@@ -123,6 +141,11 @@ def test_a_forced_row_that_fails_once_is_still_published(create_catalog: Callabl
         tables.mark(Priority.BACKFILL, FORCED_ROW, ["1"])
     catalog.assert_exact()
     assert (errors, len(catalog.events())) == ([], 2)
+
+    errors.append(TimeoutError())
+    list(catalog.builder.check(force=True))
+    catalog.assert_exact()
+    assert (errors, len(catalog.events())) == ([], 3)
 
 
 @on_databases("sqlite")

@@ -129,6 +129,7 @@ def test_requests_during_a_check_cause_one_more_check(create_catalog: Callable[.
 
     catalog.execute(
         "UPDATE products SET name = 'missed' WHERE id = 1",
+        "UPDATE products SET id = 99 WHERE id = 9",  # The ledger has this key on its last page.
         f"DELETE FROM pillarbox_marker WHERE priority = {Priority.LIVE:d}",
     )
     with catalog.builder.lock() as tables:

@@ -394,3 +394,19 @@ def test_a_stored_deletion_is_the_latest_one_with_all_its_parts(database_url: st
         _changed, stored, added = connection.execute(select(*columns).order_by(outbox_event.c.id))
     engine.dispose()
     assert stored == added
+
+
+@on_databases("sqlite")
+def test_the_same_id_in_another_publication_belongs_to_another_row(create_items: Callable) -> None:
+    items = create_items()
+    items.execute("UPDATE items SET public_id = CAST(3 - id AS TEXT)")
+    items.builder.build_all()
+    other = Pillarbox(items.engine, broker="database", routes=catalog.ROUTES)
+    other.publish(Item, lambda _, deleted: Event({}, type=KINDS[deleted]), key="stock", name="stocks")
+    other.install()
+    catalog.create_builder(other, items.engine).build_all()
+
+    count = len(items.events())
+    items.execute("DELETE FROM items WHERE id = 1")
+    items.builder.build_all()
+    assert [(key, kind) for key, kind, _ in items.events()[count:]] == [("2", "item.deleted")]

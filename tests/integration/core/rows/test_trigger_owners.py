@@ -13,7 +13,7 @@ from pillarbox.support.config import Config
 from tests.support.databases.accounts import Accounts
 from tests.support.databases.accounts import accounts as accounts
 from tests.support.databases.migrations import on_databases
-from tests.support.outbox.catalog import Brand, Catalog, create_builder
+from tests.support.outbox.catalog import Base, Brand, Catalog, create_builder
 
 FUNCTIONS = "FROM pg_proc WHERE proname LIKE 'pillarbox%'"
 
@@ -123,6 +123,23 @@ def test_migrating_takes_over_the_functions_and_lets_a_tables_owner_add_partitio
 
     assert "repaired 1" in migrate(catalog, catalog.engine)
     assert accounts.execute(f"SELECT DISTINCT proowner::regrole::text {FUNCTIONS}") == [(owner,)]
+
+
+@on_databases("postgres")
+def test_the_owner_of_only_the_applications_tables_can_install_the_triggers(
+    catalog: Catalog, accounts: Accounts
+) -> None:
+    remove_triggers(catalog)
+    shop = accounts.create("shop")
+    accounts.execute(
+        f"GRANT ALL ON SCHEMA public TO {shop}",
+        *(f"GRANT ALL ON ALL {kind} IN SCHEMA public TO {shop}" for kind in ("TABLES", "SEQUENCES")),
+        *(f"ALTER TABLE {table} OWNER TO {shop}" for table in Base.metadata.tables),
+    )
+    migrate(catalog, accounts.connect(shop))
+
+    assert "changed none" in migrate(catalog, accounts.connect(shop))
+    assert accounts.execute(f"SELECT DISTINCT proowner::regrole::text {FUNCTIONS}") == [(shop,)]
 
 
 @on_databases("postgres")

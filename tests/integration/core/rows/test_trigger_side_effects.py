@@ -155,8 +155,7 @@ def test_the_builder_waits_for_no_table_that_a_migration_has_locked(
 
 
 @on_databases("postgres")
-def test_installing_the_triggers_waits_for_no_reader(catalog: Catalog, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pillarbox.db.migrations.triggers.base.RETRY_SECONDS", 0)
+def test_installing_the_triggers_waits_for_no_reader(catalog: Catalog) -> None:
     catalog.execute("ALTER TABLE tags DISABLE TRIGGER USER")
     with catalog.engine.begin() as backup:
         backup.execute(text("SELECT * FROM tags"))

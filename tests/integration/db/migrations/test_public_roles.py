@@ -77,6 +77,19 @@ def test_a_migration_leaves_other_roles_and_schemas_alone_and_revokes_what_was_p
     assert accounts.execute(f"SELECT {can_read}") == [(False, False, True, True)]
 
 
+@on_databases("postgres")
+def test_another_users_open_table_does_not_stop_a_migration(accounts: Accounts) -> None:
+    user = accounts.create("shop")
+    accounts.execute(
+        _CREATE_ROLE.format("anon"),
+        f"GRANT ALL ON SCHEMA public TO {user}",
+        "CREATE TABLE pillarbox_other_event (id int)",
+        "GRANT SELECT ON pillarbox_other_event TO anon",
+    )
+    install(accounts.connect(user))
+    assert accounts.execute("SELECT has_table_privilege('anon', 'pillarbox_other_event', 'SELECT')") == [(True,)]
+
+
 def test_the_archive_is_closed_when_it_is_created(supabase: Engine) -> None:
     install(supabase)
     with supabase.begin() as connection:

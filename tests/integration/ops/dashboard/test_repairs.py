@@ -243,12 +243,13 @@ def test_a_malformed_message_is_to_be_discarded_with_a_warning_about_the_order(d
     assert 'class="button main" href="./discard' in page.go("failures").response.text
 
 
-def test_each_replay_button_names_its_destination(dashboard: DashboardHarness) -> None:
+def test_each_replay_button_names_its_destination_and_selects_only_that(dashboard: DashboardHarness) -> None:
     with dashboard.engine.begin() as connection:
         event_id = Outbox().add(connection, Event({}, type="t"), to=["hooks", "audit"]).id
     dashboard.shop.dead_letter_all()
 
-    dashboard.open(f"event?id={event_id}").assert_text("Replay to hooks…", "Replay to audit…")
+    page = dashboard.open(f"event?id={event_id}").assert_text("Replay to hooks…", "Replay to audit…")
+    page.go(f"replay?id={event_id}&to=audit").assert_text("Replay 1 event?")
 
 
 def test_a_shortened_list_says_how_many_there_are_and_suggests_a_command_for_the_same_inboxes(

@@ -105,6 +105,7 @@ def application(database_url: str, inline: Inline, monkeypatch: pytest.MonkeyPat
 @on_databases("sqlite", "postgres", "mysql")
 @pytest.mark.matrix("each_case_on_mysql_and_postgres")
 def test_a_deleted_person_is_erased_only_after_the_deletion_has_reached_the_copy(application: Application) -> None:
+    application.execute("INSERT INTO pillarbox_publication (publication) VALUES ('articles'), ('users')")
     application.execute("DELETE FROM products WHERE id = 1")
     application.assert_refused("products has changes without an event")
 
@@ -336,3 +337,13 @@ def test_a_stopped_consumer_delays_nothing_only_if_the_broker_has_nothing_for_it
     evidence = Evidence(subscriptions=groups, broker_problem=problem, broker="database")
     monkeypatch.setattr(ConsumerDelays, "_ask_broker", lambda *_: evidence)
     assert application.erase("--dry-run").code == code
+
+
+@on_databases("sqlite")
+@pytest.mark.parametrize("position", [0, 1])
+def test_a_failed_event_in_any_inbox_delays_the_erasure(application: Application, position: int) -> None:
+    [(event_id,)] = application.execute("SELECT event_id FROM pillarbox_event WHERE aggregate_id = '1'")
+    inboxes = [Shop.create(f"sqlite:///{application.inline.folder}/inbox-{n}.db", "database") for n in range(2)]
+    inboxes[position].park(parked_event(event_id, "1", "TimeoutError"))
+
+    application.erase(*(f"--inbox={inbox.database}" for inbox in inboxes)).assert_stderr("has not finished")
