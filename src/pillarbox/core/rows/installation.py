@@ -107,7 +107,7 @@ class _Installer:
 
     def _create_all(self, builder: Builder, declared: set[str], *, only_add: bool) -> _Outcome:
         """Create or repair triggers. A migration may have stopped at an earlier state, so skip missing columns."""
-        with self._step() as triggers:
+        with self._step() as triggers, triggers.acting_as_definer():
             _refuse_renamed_model(builder, triggers, declared)
             wanted = _define(builder, triggers)
             columns = {builder.publication.key, *(trigger.column for trigger in wanted)}
@@ -122,7 +122,7 @@ class _Installer:
 
         for trigger in possible:
             if trigger.name in work:
-                with self._step() as triggers:
+                with self._step() as triggers, triggers.acting_as_definer():
                     triggers.create(builder.name, trigger)
                     if work[trigger.name] == "repaired" and triggers.find_outdated([trigger]):
                         work[trigger.name] = _KEPT

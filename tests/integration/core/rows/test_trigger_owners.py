@@ -4,7 +4,7 @@ import pytest
 from sqlalchemy import Engine, text
 
 from pillarbox import PillarboxError
-from pillarbox.core.rows.installation import install_triggers, require_triggers
+from pillarbox.core.rows.installation import install_triggers, remove_publication, require_triggers
 from pillarbox.db.migrations.triggers import drop_triggers, name_prefix
 from pillarbox.db.naming import PLAIN
 from pillarbox.ops.doctor import Options, examine
@@ -272,6 +272,18 @@ def test_a_role_that_only_the_session_has_activated_leaves_no_trigger_that_fails
     migrate(catalog, engine)
     catalog.execute("UPDATE products SET name = 'after'")
     catalog.assert_exact()
+
+
+@on_databases("mysql")
+def test_a_role_that_only_the_session_has_activated_can_unpublish(catalog: Catalog, accounts: Accounts) -> None:
+    user, role = accounts.create("migrator"), accounts.create("deployers", "ROLE")
+    accounts.execute(f"GRANT ALL ON {accounts.database}.* TO {role}", f"GRANT {role} TO {user}")
+    accounts.execute(f"GRANT SELECT ON {accounts.database}.* TO {user}")
+    engine = accounts.connect(user, connect_args={"init_command": f"SET ROLE {role}"})
+
+    assert remove_publication(engine.begin, PLAIN, "products")
+
+    assert not accounts.execute("SELECT 1 FROM information_schema.triggers WHERE trigger_schema = DATABASE()")
 
 
 @on_databases("mysql")

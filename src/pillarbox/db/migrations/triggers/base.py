@@ -127,7 +127,11 @@ class Triggers(ABC):
         """Raise PB-210 if the table would make this trigger miss changes or fail writes."""
 
     def changing(self) -> AbstractContextManager[None]:
-        """Prepare the connection for `create`, `drop` and `find_outdated`."""
+        """Prepare the connection for `create` and `drop`."""
+        return nullcontext()
+
+    def acting_as_definer(self) -> AbstractContextManager[None]:
+        """Keep only the privileges that a trigger will have, for `create` and `find_outdated`."""
         return nullcontext()
 
     @abstractmethod

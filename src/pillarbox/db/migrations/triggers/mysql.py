@@ -108,8 +108,7 @@ class MysqlTriggers(Triggers):
 
         try:
             self._set_timeouts(list(MYSQL_TIMEOUTS.values()))
-            with self._acting_as_definer():
-                yield
+            yield
         finally:
             if not self.connection.invalidated:
                 self._set_timeouts(previous)
@@ -120,11 +119,8 @@ class MysqlTriggers(Triggers):
         run_statement(self.connection, f"SET SESSION {settings}")
 
     @contextmanager
-    def _acting_as_definer(self) -> Iterator[None]:
-        """Keep only the privileges that a trigger will have.
-
-        On MySQL, it has its definer's default roles. On MariaDB, it has a user's own privileges, or else a role's.
-        """
+    def acting_as_definer(self) -> Iterator[None]:
+        """On MySQL, a trigger has its definer's default roles. On MariaDB, it has its own privileges, or a role's."""
         is_mariadb = getattr(self.connection.dialect, "is_mariadb", False)
         role = (
             "CURRENT_ROLE()"
