@@ -26,7 +26,7 @@ from pillarbox.db.sql.backlog import PARKED_STATES
 from pillarbox.db.sql.event_rows import ERASED_CONTENT_TYPE, parse_more_destinations
 from pillarbox.events.destination import Destination, is_task
 from pillarbox.events.ids import storable_id
-from pillarbox.events.message import CORRELATION_ID, unpack_headers
+from pillarbox.events.message import CORRELATION_ID, Message, unpack_headers
 
 T = TypeVar("T")
 
@@ -412,6 +412,13 @@ class RepairRecord(NamedTuple):
     reason: str
     attempts: int
     error: str
+
+
+def to_message(row: Any) -> Message:
+    """Convert a whole row of `pillarbox_event` to the message for its first destination."""
+    fields = {**row._mapping, "key": row.event_key, "occurred_at": clock.aware(row.occurred_at)}
+    message = Message._make(fields[name] for name in Message._fields)
+    return message._replace(payload=bytes(row.payload))
 
 
 def read_content(connection: Connection, row_id: int) -> EventContent | None:

@@ -30,7 +30,7 @@ from pillarbox.core.relay.sql.repair.failures import (
 from pillarbox.db.clock import aware
 from pillarbox.db.inspection import has_table
 from pillarbox.db.schema import inbox_parked, outbox_event
-from pillarbox.db.sql.events import EventFilter, RepairRecord, read_repairs
+from pillarbox.db.sql.events import EventFilter, RepairRecord, read_repairs, to_message
 from pillarbox.errors import FailureNotFoundError
 from pillarbox.events.message import Message
 from pillarbox.ops.sql import consumer_failures
@@ -206,23 +206,6 @@ def summarize(row: FailureRow | ConsumerFailureRow) -> FailureSummary:
         consumer=consumer,
         cause=row.cause,
         key=row.key,
-    )
-
-
-def to_message(event: Any) -> Message:
-    return Message(
-        event_id=event.event_id,
-        event_type=event.event_type,
-        schema_version=event.schema_version,
-        aggregate_type=event.aggregate_type,
-        aggregate_id=event.aggregate_id,
-        key=event.event_key,
-        occurred_at=aware(event.occurred_at),
-        headers=event.headers,
-        content_type=event.content_type,
-        payload=bytes(event.payload),
-        destination=event.destination,
-        routing_key=event.routing_key,
     )
 
 

@@ -23,7 +23,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
 
-from sqlalchemy import Connection, CursorResult
+from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from pillarbox.db.connections.round_trips import CombinedStatements, find_combined_statements
@@ -33,6 +33,7 @@ from pillarbox.db.errors import ErrorKind, classify_error, sqlstate_of
 from pillarbox.db.raw_sql import (
     array_literal,
     chunked,
+    execute,
     fetch,
     fetch_without_listeners,
     one_line,
@@ -212,7 +213,7 @@ def _finish_with_update(connection: Connection, consumer: str, event_ids: Sequen
         SET applied_at = {dialect.now}
         WHERE consumer = ? AND event_id IN ({placeholders(event_ids)}) AND applied_at IS NULL
     """
-    return _execute(connection, sql, (consumer, *event_ids)).rowcount
+    return int(execute(connection, sql, consumer, *event_ids).rowcount)
 
 
 def _finish_on_postgres(connection: Connection, consumer: str, event_ids: Sequence[str], table: str) -> int:
@@ -242,7 +243,7 @@ def delete_records(connection: Connection, consumer: str, event_ids: Iterable[st
     """Delete records. Only an operator's action may delete an event's record, which lets its handlers run again."""
     sql = "DELETE FROM pillarbox_inbox_event WHERE consumer = ? AND event_id = ?"
     for event_id in sorted(event_ids):
-        _execute(connection, sql, (consumer, event_id))
+        execute(connection, sql, consumer, event_id)
 
 
 def _find_records(
@@ -273,7 +274,7 @@ def _find_records(
                 LIMIT {len(ids)}
             """
 
-        recorded_ids.update(_execute(connection, sql, (*ids, consumer)).scalars())
+        recorded_ids.update(execute(connection, sql, *ids, consumer).scalars())
 
     return recorded_ids
 
@@ -286,10 +287,6 @@ def _check_no_trailing_space(consumer: str, event_ids: Iterable[str]) -> None:
                 f"The consumer name {consumer!r} or the event ID {event_id!r} ends in a space.",
                 fix="Remove the trailing space in the producer and in the consumer.",
             )
-
-
-def _execute(connection: Connection, sql: str, parameters: tuple[Any, ...]) -> CursorResult[Any]:
-    return connection.exec_driver_sql(with_paramstyle(sql, connection.dialect.paramstyle), parameters)
 
 
 def _fetch_for_each_event(connection: Connection, sql: str, parameters: tuple[Any, ...]) -> Sequence[Sequence[Any]]:
@@ -367,7 +364,7 @@ class _Inserter(ABC):
     def try_insert(self, connection: Connection, sql: str, parameters: tuple[object, ...]) -> bool:
         """Run an INSERT and return whether it inserted anything. A duplicate rolls back only that statement."""
         try:
-            return _execute(connection, sql, parameters).rowcount > 0
+            return int(execute(connection, sql, *parameters).rowcount) > 0
         except IntegrityError as error:
             if error.orig is not None and self._is_duplicate(error.orig):
                 return False
@@ -393,7 +390,7 @@ class _SqliteInserter(_Inserter):
             ON CONFLICT (consumer, event_id) DO NOTHING
             RETURNING event_id
         """
-        return {event_id for (event_id,) in _execute(connection, sql, parameters)}
+        return {event_id for (event_id,) in execute(connection, sql, *parameters)}
 
     def _is_duplicate(self, driver_error: BaseException) -> bool:
         # A trigger could violate the key of another table, so check the column names in the message too.
@@ -543,11 +540,11 @@ class _PostgresInserter(_Inserter):
 
     def insert(self, connection: Connection, consumer: str, event_id: str) -> bool:
         if not self._uses_snapshot_isolation(connection):
-            return _execute(connection, self._insert_if_new_sql, (consumer, event_id)).first() is not None
+            return execute(connection, self._insert_if_new_sql, consumer, event_id).first() is not None
 
         try:
             with connection.begin_nested():
-                _execute(connection, self._insert_sql, (consumer, event_id))
+                execute(connection, self._insert_sql, consumer, event_id)
         except IntegrityError as error:
             if error.orig is not None and self._is_duplicate(error.orig):
                 return False
@@ -583,11 +580,11 @@ class _PostgresInserter(_Inserter):
 
     def _insert_chunk(self, connection: Connection, consumer: str, ids: list[str]) -> set[str]:
         if not self._uses_snapshot_isolation(connection):
-            return {event_id for (event_id,) in _execute(connection, self._insert_chunk_sql, (consumer, ids))}
+            return {event_id for (event_id,) in execute(connection, self._insert_chunk_sql, consumer, ids)}
 
         try:
             with connection.begin_nested():
-                return {event_id for (event_id,) in _execute(connection, self._insert_chunk_sql, (consumer, ids))}
+                return {event_id for (event_id,) in execute(connection, self._insert_chunk_sql, consumer, ids)}
         except DBAPIError as error:
             if classify_error(error) is not ErrorKind.LOCK_CONFLICT:
                 raise

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
-from typing import Any, Final, NamedTuple, cast
+from typing import Final, NamedTuple, cast
 
 from sqlalchemy import Connection, select, text
 
@@ -23,6 +23,7 @@ from pillarbox.db.migrations.search_path import choose_schema, use_schema
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import archive_metadata, outbox_archive, outbox_event, outbox_parked, outbox_receipt
 from pillarbox.db.sql.event_rows import DEAD_STATES, IDS_PER_STATEMENT, PARKED_BY_STATE, as_keys
+from pillarbox.db.sql.events import to_message
 from pillarbox.db.sql.outbox_state import read_state, write_state
 from pillarbox.errors import ConfigError, ObjectImportError
 from pillarbox.events.message import Message
@@ -182,7 +183,7 @@ def load_for_archive(connection: Connection, ids: Sequence[int]) -> list[Archive
         for row in rows:
             event = ArchivedEvent(
                 id=row.id,
-                message=_to_message(row),
+                message=to_message(row),
                 more_destinations=row.more_destinations,
                 recorded_at=clock.aware(row.recorded_at),
                 deliveries=sorted(deliveries[row.id]),
@@ -222,9 +223,3 @@ def _load_deliveries(connection: Connection, ids: Sequence[int]) -> dict[int, li
             deliveries[row.id].append(delivery)
 
     return deliveries
-
-
-def _to_message(row: Any) -> Message:
-    fields = {**row._mapping, "key": row.event_key, "occurred_at": clock.aware(row.occurred_at)}
-    message = Message._make(fields[name] for name in Message._fields)
-    return message._replace(payload=bytes(row.payload))

@@ -22,12 +22,11 @@ from pillarbox.db.dialects import with_index
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import outbox_event, outbox_repair
 from pillarbox.db.sql.deliveries import DeliveryState, read_deliveries
-from pillarbox.db.sql.events import get_by_event_ids, in_list
+from pillarbox.db.sql.events import get_by_event_ids, in_list, to_message
 from pillarbox.errors import SourceMissingError
 from pillarbox.events.foreign import is_native
 from pillarbox.events.ids import read_creation_time, read_event_id
 from pillarbox.events.message import to_headers
-from pillarbox.ops.sql.failure_groups import to_message
 
 _BATCH_SIZE: Final = 200
 _BROKER_TIMEOUT: Final = 20.0
