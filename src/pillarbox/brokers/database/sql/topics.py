@@ -9,6 +9,7 @@ commit after a consumer has read a higher one.
 from __future__ import annotations
 
 import json
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
@@ -386,16 +387,12 @@ class Topics:
         """Find the first offset that was published at or after ``since``, with a binary search."""
         sql = "SELECT published_at >= ? FROM pillarbox_broker_message WHERE partition_id = ? AND message_offset = ?"
         timestamp = self.database.dialect.timestamp_parameter(since.astimezone(UTC))
-        while low < high:
-            middle = (low + high) // 2
-            rows = self.database.query(sql, timestamp, partition_id, middle)
-            is_recent = any(is_at_or_after for (is_at_or_after,) in rows)  # There is no row if it was pruned.
-            if is_recent:
-                high = middle
-            else:
-                low = middle + 1
 
-        return low
+        def is_recent(offset: int) -> bool:
+            rows = self.database.query(sql, timestamp, partition_id, offset)
+            return any(is_at_or_after for (is_at_or_after,) in rows)  # There is no row if it was pruned.
+
+        return low + bisect_left(range(low, high), True, key=is_recent)
 
     def read(self, topic: str, offsets: Mapping[int, range]) -> Iterator[Sequence[StoredRecord]]:
         sql = """

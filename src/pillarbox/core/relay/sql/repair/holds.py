@@ -47,8 +47,8 @@ def lock(connection: Connection, keys: Iterable[OrderingKey]) -> Heads:
     return {key: head_id for key, head_id in heads.items() if key in wanted}
 
 
-def release(connection: Connection, keys: Iterable[OrderingKey]) -> int:
-    """Release these holds, which the caller must have locked, and return their number."""
+def release(connection: Connection, keys: Iterable[OrderingKey]) -> None:
+    """Release these holds, which the caller must have locked."""
     partition_and_destination = attrgetter("partition_no", "destination_hash")
     unique_keys = sorted(set(keys), key=partition_and_destination)
     for (partition_no, destination_hash), group in groupby(unique_keys, partition_and_destination):
@@ -60,13 +60,11 @@ def release(connection: Connection, keys: Iterable[OrderingKey]) -> int:
                 .values(mode="drain", due_at=text(clock.now(connection)))
             )
 
-    return len(unique_keys)
 
-
-def release_by_head(connection: Connection, heads: Heads, deliveries: Iterable[tuple[OrderingKey, int]]) -> int:
+def release_by_head(connection: Connection, heads: Heads, deliveries: Iterable[tuple[OrderingKey, int]]) -> None:
     """Release the locked holds whose head is one of `deliveries`, given as pairs of key and row ID."""
     blocked = [hold for key, row_id in deliveries for hold in _possible_holds(key) if heads.get(hold) == row_id]
-    return release(connection, blocked)
+    release(connection, blocked)
 
 
 def _possible_holds(key: OrderingKey) -> tuple[OrderingKey, OrderingKey]:
