@@ -25,8 +25,8 @@ from bench import machine
 from bench.raw import consumer as raw_consumer
 from bench.raw.consumer import Subscription
 from bench.servers import DATABASES, TOPIC_PARTITIONS, find_server, fresh_broker, fresh_database, log_progress
+from pillarbox import Consumer, ConsumerSettings, Received
 from pillarbox.brokers.publishing import Confirmed
-from pillarbox.core.consumer import Consumer, ConsumerSettings, Received
 from pillarbox.db.connections.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.codec import JSON

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from pillarbox.core.consumer import Consumer
+from pillarbox import Consumer
 from pillarbox.core.consumer.runtime import ConsumerRuntime
 from pillarbox.support.config import Config
 

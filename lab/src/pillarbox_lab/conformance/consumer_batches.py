@@ -14,7 +14,7 @@ from sqlalchemy import Engine, insert, text
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
-from pillarbox.core.consumer import Received
+from pillarbox import Received
 from pillarbox_lab.conformance.consumer_harness import (
     WAIT,
     BrokerUnderTest,

@@ -9,7 +9,7 @@ from sqlalchemy import Connection, Engine, insert, text
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
-from pillarbox.core.consumer import Received
+from pillarbox import Received
 from pillarbox_lab.conformance.consumer_harness import (
     WAIT,
     BrokerUnderTest,

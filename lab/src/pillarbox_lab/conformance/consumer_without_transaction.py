@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 from sqlalchemy import Engine
 
-from pillarbox.core.consumer import Consumer, Received
+from pillarbox import Consumer, Received
 from pillarbox_lab.conformance.consumer_harness import WAIT, BrokerUnderTest, ConsumerHarness, Crash, Thing, crash_at
 
 

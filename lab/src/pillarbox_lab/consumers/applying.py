@@ -17,8 +17,8 @@ from typing import Final
 from sqlalchemy import Engine, exists, insert, select
 from sqlalchemy.orm import Session
 
+from pillarbox import Received
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer import Received
 from pillarbox.support.faultpoints import reach
 from pillarbox.support.text.i18n import gettext
 from pillarbox_lab.alarms import AlarmRaised, create_plain_engine, lab_notification

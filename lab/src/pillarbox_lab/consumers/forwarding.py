@@ -13,8 +13,7 @@ from typing import Final
 from sqlalchemy import insert
 from sqlalchemy.orm import Session
 
-from pillarbox import Outbox
-from pillarbox.core.consumer import Received
+from pillarbox import Outbox, Received
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import Event
 from pillarbox.support.faultpoints import reach

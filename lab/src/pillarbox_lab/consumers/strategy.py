@@ -6,9 +6,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from pillarbox import Consumer, ConsumerSettings
 from pillarbox.brokers.registry import BrokerAdapter
 from pillarbox.brokers.resolved import ResolvedBroker
-from pillarbox.core.consumer import Consumer, ConsumerSettings
 from pillarbox_lab.isolated_consumer import IsolatedConsumer
 from pillarbox_lab.plans import MatrixColumn
 from pillarbox_lab.processes.child import LabConnection

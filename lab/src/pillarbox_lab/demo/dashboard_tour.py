@@ -14,8 +14,7 @@ from typing import Any, Final
 from sqlalchemy import Engine, insert, select
 from sqlalchemy.orm import Session
 
-from pillarbox import Outbox
-from pillarbox.core.consumer import Consumer, FailurePolicy, Received
+from pillarbox import Consumer, FailurePolicy, Outbox, Received
 from pillarbox.core.outbox.drafts import Routes
 from pillarbox.db.migrations.install import install
 from pillarbox.effects import Effects

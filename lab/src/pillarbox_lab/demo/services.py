@@ -16,9 +16,8 @@ from decimal import Decimal
 from sqlalchemy import Engine, String, insert
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from pillarbox import Outbox
+from pillarbox import ConsumerSettings, Outbox, Received
 from pillarbox.brokers.publishing import Confirmed, Publisher
-from pillarbox.core.consumer import ConsumerSettings, Received
 from pillarbox.core.relay import RelaySettings
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import Event, to_message

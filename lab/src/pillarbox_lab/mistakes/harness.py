@@ -11,7 +11,7 @@ from uuid import uuid4
 from sqlalchemy import Engine, Table, func, insert, select
 from sqlalchemy.orm import Session
 
-from pillarbox.core.consumer import FailurePolicy, Received
+from pillarbox import FailurePolicy, Received
 from pillarbox.core.relay import RelaySettings
 from pillarbox.db.connections.sqlite import sqlite_engine
 from pillarbox.db.schema import inbox_parked

@@ -14,8 +14,7 @@ from sqlalchemy import insert, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
-from pillarbox import Outbox
-from pillarbox.core.consumer import Received
+from pillarbox import Outbox, Received
 from pillarbox.events.event import Event
 from pillarbox_lab.alarms import Alarm, AlarmRaised, lab_alarm, lab_notification
 from pillarbox_lab.clients import open_sender

@@ -11,7 +11,7 @@ from typing import Final
 from sqlalchemy import Column, Connection, Double, Engine, Integer, MetaData, String, Table, exists, insert, select
 from sqlalchemy.orm import Session
 
-from pillarbox.core.consumer import Received
+from pillarbox import Received
 from pillarbox.db.schema import inbox_repair
 from pillarbox.events.types import event_type
 from pillarbox.support.config.retry import RetryPolicy

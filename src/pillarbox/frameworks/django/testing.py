@@ -12,7 +12,7 @@ from asgiref.sync import sync_to_async
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import connections, transaction
 
-from pillarbox.core.consumer import Consumer
+from pillarbox.core.consumer.consumer import Consumer
 from pillarbox.core.outbox.sql.insert import ConnectionExecutor, Row, find_stored_ids
 from pillarbox.frameworks.django import conf, outbox
 from pillarbox.frameworks.django.changes import list_declarations

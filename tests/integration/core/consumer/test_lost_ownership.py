@@ -9,8 +9,8 @@ import pytest
 from sqlalchemy import Connection
 from sqlalchemy.orm import Session
 
+from pillarbox import Received
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.core.consumer import Received
 from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.core.consumer.scheduling.key_order import Scheduler
 from pillarbox.core.inbox.sql.claims import Claimant, ClaimedHold

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 from sqlalchemy import Engine
 
-from pillarbox.core.consumer import Received
+from pillarbox import Received
 from pillarbox.core.inbox.sql.records import insert_records
 from pillarbox_lab.conformance.consumer_harness import WAIT, ConsumerHarness, Thing
 from tests.support.brokers.memory import InMemory

@@ -11,7 +11,7 @@ from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from pillarbox.core.consumer import Consumer, Received
+from pillarbox import Consumer, Received
 from pillarbox.core.consumer.consumer import runtime_of
 from pillarbox.errors import (
     DuplicateEventTypeError,
