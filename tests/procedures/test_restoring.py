@@ -156,7 +156,7 @@ def test_a_database_at_a_new_address_finishes_its_events(workload: Workload, run
     new.restore(workload.outbox.back_up())
     workload.outbox = workload.inbox = new
 
-    page = Page(runbook, workload)
+    page = Page(runbook, workload, NAME=workload.mail.name)
     page.says("If the database has a new address")
     page.run("accept-database")
 
