@@ -10,6 +10,8 @@ from pillarbox.db.naming import PLAIN
 from pillarbox.ops.doctor import Options, examine
 from pillarbox.ops.doctor.report import Verdict
 from pillarbox.support.config import Config
+from tests.support.cli.fixtures import inline as inline
+from tests.support.cli.processes import Inline
 from tests.support.databases.accounts import Accounts
 from tests.support.databases.accounts import accounts as accounts
 from tests.support.databases.migrations import on_databases
@@ -284,6 +286,22 @@ def test_a_role_that_only_the_session_has_activated_can_unpublish(catalog: Catal
     assert remove_publication(engine.begin, PLAIN, "products")
 
     assert not accounts.execute("SELECT 1 FROM information_schema.triggers WHERE trigger_schema = DATABASE()")
+
+
+@on_databases("mysql")
+def test_unpublish_tells_a_user_who_cannot_see_the_triggers_how_to_remove_them(
+    catalog: Catalog, accounts: Accounts, inline: Inline
+) -> None:
+    user = accounts.create("operator")
+    accounts.execute(f"GRANT SELECT, INSERT, UPDATE, DELETE ON {accounts.database}.* TO {user}")
+    url = accounts.connect(user).url.render_as_string(hide_password=False)
+    assert "again as the user who migrates" in inline.run("unpublish", "products", "--yes", "--database", url).out
+    catalog.execute("UPDATE products SET name = 'marked'")
+
+    assert inline.run("unpublish", "products", "--yes", "--database", catalog.url).code == 0
+
+    catalog.execute("UPDATE products SET name = 'private'")
+    assert not catalog.execute("SELECT 1 FROM pillarbox_marker")
 
 
 @on_databases("mysql")
