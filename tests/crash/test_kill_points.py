@@ -50,6 +50,15 @@ def test_kill_at_a_fault_point_causes_no_ghost_loss_or_repeated_effect(
     assert _has_expected_redelivery(tally, point)
 
 
+def test_the_withheld_first_batch_of_a_kafka_topic_is_not_a_confirmation(postgres_url: str, kafka_url: str) -> None:
+    options = DemoOptions(only="outbox", database=postgres_url, broker=kafka_url, orders=20)
+    faults = {"shop": [], "relay": [("relay.after-confirm", 1)], "stock": []}
+
+    tally, _ = run_strategy("outbox", options, lambda progress: None, faults)
+
+    assert tally.duplicates_delivered > 0
+
+
 def _expected_orders(options: DemoOptions, point: str) -> int:
     """Return the number of committed orders, which excludes failed orders and one that is killed before its commit."""
     died_uncommitted = 1 if point == "shop.before-commit" else 0

@@ -177,8 +177,9 @@ class _Run:
                     expected_events = progress.orders if self._strategy == "outbox" else self._count_published()
 
                 idle_seconds = time.monotonic() - changed_at
-                is_applied = idle_seconds > 0.5 and not progress.waiting and progress.applied >= expected_events
-                if idle_seconds > _IDLE_TIMEOUT or (is_applied and self._has_received_duplicates()):
+                if idle_seconds > _IDLE_TIMEOUT or (
+                    idle_seconds > 0.5 and not progress.waiting and progress.applied >= expected_events
+                ):
                     return
 
             if time.monotonic() > deadline:
@@ -230,10 +231,6 @@ class _Run:
 
     def _count_published(self) -> int:
         return len(set(self._environment.broker.published_ids()))
-
-    def _has_received_duplicates(self) -> bool:
-        """Duplicates do not show in the progress, so compare the deliveries with the messages in the broker."""
-        return self._count_visits("stock", "consumer.received") >= len(self._environment.broker.published_ids())
 
     def _read_progress(self) -> Progress:
         waiting = sent = None
