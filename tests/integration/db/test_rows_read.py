@@ -120,7 +120,7 @@ EXCEPTIONS = {
     "core.relay.sql.repair.redirect:Redirect._iter_rows": Allowance(3 * SIZE, "`redirect` searches all unsent events"),
     "ops.sql.facts:read_write_rate": Allowance(21_000, "reads the newest 10,000 events, which MySQL counts twice"),
     "ops.repair.sql.erase:_erase_audit_texts": Allowance(SIZE + MAX_ROWS, "`erase` searches the whole audit log"),
-    "ops.repair.sql.erase:Erasure._find_unbuilt": Allowance(5 * SIZE, "`erase` looks up each waiting marker's entry"),
+    "ops.repair.sql.erase:Erasure._find_slow_markers": Allowance(5 * SIZE, "`erase` searches markers and the ledger"),
     "ops.repair.sql.erase:find_erasure_times": Allowance(SIZE + MAX_ROWS, "`reprocess` reads all erasures"),
     "core.retention.sql.pruned_period:read_pruned_until": Allowance(SIZE + MAX_ROWS, "`reprocess` reads all prunes"),
     "ops.repair.prune_preview:preview": Allowance(10 * SIZE, "`prune --dry-run` counts the events in each state"),

@@ -354,6 +354,9 @@ class Scenario:
         self._run_command("resume mailer")
         self._run_command("retire legacy --reason test --yes")
         self._query("UPDATE pillarbox_marker SET marked_at = '2999-01-01 00:00:00'")  # `erase` waits for earlier ones.
+        # It also waits for `mailer`, which may have stopped before it read its last events.
+        end = "SELECT p.next_offset FROM pillarbox_broker_partition p WHERE p.id = partition_id"
+        self._query(f"UPDATE pillarbox_broker_offset SET next_offset = ({end}) WHERE consumer = 'mailer'")
         self._run_command("erase order key-7001 --yes")
         self._run_command("redirect orders refunds --yes")
 

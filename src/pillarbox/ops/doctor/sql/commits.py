@@ -30,11 +30,13 @@ _MAX_INBOX_RECORDS: Final = 100
 _MAX_TABLES: Final = 30
 _MAX_PAGES: Final = 500  # Search only this many pages (8 KiB each) at a table's end, where new rows are stored.
 
-# The event of a published row is added after the row's commit, by design.
+# The event of a published row is added after the row's commit, by design. OFFSET keeps PostgreSQL from reading the
+# whole ledger into a hash table.
 _NEWEST_EVENT_PER_AGGREGATE: Final = f"""
     SELECT DISTINCT ON (1, 2) aggregate_type, aggregate_id, age, EXISTS (
         SELECT FROM pillarbox_publication JOIN pillarbox_ledger l USING (publication)
         WHERE l.row_key = e.aggregate_id COLLATE "C" AND l.event_id = CAST(e.event_id AS text) COLLATE "C"
+        OFFSET 0
     )
     FROM (
         SELECT id, event_id, aggregate_type, aggregate_id, age(xmin) FROM pillarbox_event

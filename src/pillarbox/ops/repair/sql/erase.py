@@ -283,13 +283,24 @@ class Erasure:
     def _find_unbuilt(self, connection: Connection, until: datetime) -> list[str]:
         """Return the publications to wait for. A marker names no aggregate, so every earlier live one counts."""
         names = [each.name for each in read_publications(connection) if each.oldest and each.oldest <= until]
+        return names or self._find_slow_markers(connection)
 
-        # Other markers can last for hours. They count only if a stored deletion could write the data back.
+    def _find_slow_markers(self, connection: Connection) -> list[str]:
+        """Other markers can last for hours. They count only if a stored deletion could write the data back.
+
+        A join could compare each marker with each entry of the ledger, so this reads each table by itself.
+        """
         marker, entry = outbox_marker.c, outbox_ledger.c
-        is_stored = (entry.publication == marker.publication) & self._match_stored_deletion()
+        slow = select(marker.publication).where(marker.priority != Priority.LIVE)
         names_a_row = marker.source.in_((ROW, FORCED_ROW)) & marker.priority.in_((Priority.BACKFILL, Priority.FAILED))
-        may_concern = (marker.priority != Priority.LIVE) & (~names_a_row | (marker.row_key == entry.row_key))
-        return names or list(connection.scalars(select(marker.publication).where(is_stored, may_concern).limit(1)))
+
+        for name in connection.scalars(slow.distinct()).all():
+            stored = select(entry.row_key).where(entry.publication == name, self._match_stored_deletion())
+            for keys in chunked(connection.scalars(stored).all(), _SCAN_SIZE):
+                may_concern = (marker.publication == name) & (~names_a_row | marker.row_key.in_(keys))
+                if connection.scalar(slow.where(may_concern).limit(1)):
+                    return [name]
+        return []
 
     def _read_unsent(self, connection: Connection, batch: Sequence[EventRow]) -> list[DeliveryState]:
         """Return the unsent deliveries if they can be canceled. Otherwise raise UnsentEventsError."""
