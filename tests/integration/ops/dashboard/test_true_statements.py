@@ -98,7 +98,7 @@ def test_a_resolved_effect_shows_its_doubt_and_then_the_decision(dashboard: Dash
 
     html = form.assert_text("Nothing was changed").response.text
     assert all(kept in html for kept in ('value="done" checked', 'value="{paid"', 'value="bank said so"'))
-    form.send(verdict="done", reason="bank said so")
+    form.send(verdict="done", answer="null", reason="bank said so")
 
     page = dashboard.open(f"event?id={event_id}")
     page.assert_text("effect charge: unknown (attempt 1)", "effect charge: resolved as done by ann", "bank said so")
