@@ -278,7 +278,9 @@ def test_the_keys_that_hold_events_come_first_and_the_others_have_pages(dashboar
     assert {(first.text + second.text).count(key) for key in keys} == {2}
     assert "Next keys" not in second.text
     assert first.go("waiting?offset=-1").status == 400
-    filtered = first.go("waiting?key=A").assert_text("Only the key A is shown", "The relay does not hold this key")
+    filtered = first.go("waiting?key=A").assert_text(
+        "Only the holds of the key A are shown", "The relay does not hold this key"
+    )
     assert "holds no key" not in filtered.text
 
 
