@@ -42,7 +42,7 @@ TENANT_CASES: list[Command | Action] = [
     Action("discard", "failures", DISCARDED),
 ]
 SERVICE_CASES = [
-    Command("erase order invalid --yes", ERASED, needs_producer=True),
+    Command("erase order invalid --yes --cancel-unsent", ERASED, needs_producer=True),
     Command("cancel {scheduled}", CANCELED),
     Command("redirect ordres orders --yes", {"event": "id = 6", "partition": ANY}),
     Command("move-handlers stock depot --without-records --reason test", {"inbox_event_type": ADDED}, needs="inbox"),
