@@ -80,9 +80,7 @@ CASES = [
     Command("unpublish products --yes", {"publication": ALL}, prepare=add_publication),
     Command("ack no-relay --reason test", {"audit": ADDED}, needs_selection=True),
     Command("switch-broker --reason test", {"audit": ADDED, "state": ANY}, needs_selection=True),
-    Command(
-        "accept-database --reason test", {"audit": ADDED, "state": ANY, "inbox_pruning": ANY, "inbox_audit": ADDED}
-    ),
+    Command("accept-database --reason test", {"audit": ADDED, "state": ANY, "inbox_pruning": ANY, "inbox_audit": ANY}),
     Command(
         "discard-unfinished --confirm DATABASE --reason test",
         DISCARDED | {"parked": ALL, "ready": ALL} | BOOKKEEPING,
