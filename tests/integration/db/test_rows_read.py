@@ -268,7 +268,7 @@ def test_finding_many_inbox_records_reads_a_bounded_number_of_rows_with_outdated
     own_engine.dispose()
 
     assert applied_ids == {str(number) for number in range(1, 100)}
-    assert meter.largest["core.inbox.sql.records:_execute"].rows <= MAX_ROWS
+    assert meter.largest["core.inbox.sql.records:_find_records"].rows <= MAX_ROWS
 
 
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
