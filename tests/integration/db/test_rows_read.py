@@ -19,7 +19,9 @@ from pillarbox.core.inbox.sql.records import find_applied
 from pillarbox.core.retention.sql.archive import create_archive
 from pillarbox.db.connections.engines import Timeouts, create_own_engine
 from pillarbox.db.dialects import dialect_of
+from pillarbox.db.markers import Priority
 from pillarbox.db.sql.event_rows import find_queued_ids
+from pillarbox.ops.doctor.sql.commits import compare_events_with_rows
 from tests.support.cli.fixtures import inline as inline
 from tests.support.cli.processes import Inline
 from tests.support.rows_read.history import BACKLOG_START, LAST_ROW_ID, PARKED_EVENTS, SIZE, STATES, History, uuid_of
@@ -269,6 +271,40 @@ def test_finding_many_inbox_records_reads_a_bounded_number_of_rows_with_outdated
 
     assert applied_ids == {str(number) for number in range(1, 100)}
     assert meter.largest["core.inbox.sql.records:_find_records"].rows <= MAX_ROWS
+
+
+@pytest.mark.matrix("each_case_on_sqlite")
+def test_erase_does_not_compare_each_marker_with_each_published_row(engine: Engine, inline: Inline) -> None:
+    with engine.connect() as connection:
+        History(connection).fill_publication()
+        connection.exec_driver_sql(f"DELETE FROM pillarbox_marker WHERE priority = {Priority.LIVE:d}")
+    url = engine.url.render_as_string(hide_password=False)
+
+    with count_rows(engine) as meter:
+        assert inline.run("erase", "product", "1", "--reason", "request", "--yes", "--database", url).code == 0
+
+    assert SIZE // 2 < max(each.rows for name, each in meter.largest.items() if "sql.erase:" in name) <= 5 * SIZE
+
+
+@pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
+def test_the_doctor_reads_only_the_ledger_entries_of_the_newest_events(engine: Engine) -> None:
+    with engine.connect() as connection:
+        History(connection).fill_publication()
+        connection.exec_driver_sql("""
+            INSERT INTO pillarbox_event (
+                event_id, event_type, destination, aggregate_type, aggregate_id, payload, headers, content_type,
+                schema_version, occurred_at, recorded_at
+            ) SELECT CAST(event_id AS uuid), 'changed', 'products', 'product', row_key, '', '{}', '', 1, now(), now()
+            FROM pillarbox_ledger
+        """)
+        connection.exec_driver_sql("ANALYZE")
+    own_engine = create_own_engine(engine.url)
+
+    with count_rows(engine) as meter, own_engine.connect() as connection:
+        assert compare_events_with_rows(connection, {}) == []  # Each event belongs to a published row.
+    own_engine.dispose()
+
+    assert meter.largest["ops.doctor.sql.commits:compare_events_with_rows"].rows < SIZE
 
 
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)

@@ -81,6 +81,14 @@ class History:
         if update_statistics:
             self._analyze()
 
+    def fill_publication(self) -> None:
+        """Fill only the ledger and the markers. The planner's statistics describe the empty tables."""
+        self._turn_off_automatic_statistics()
+        self._analyze()
+        self._create_numbers(2 * SIZE)
+        self._fill_publication()
+        self._run("DROP TABLE numbers")
+
     def fill_week(self) -> None:
         """Fill only the tables that grow in a healthy installation, with events that were published and handled."""
         self._turn_off_automatic_statistics()
