@@ -131,7 +131,6 @@ def unpublish(
     as they are.
     """
     from pillarbox.core.rows.installation import remove_publication
-    from pillarbox.db.dialects import MYSQL, dialect_of
     from pillarbox.db.migrations.install import MIGRATION_TIMEOUTS
     from pillarbox.db.naming import naming_of
     from pillarbox.wiring.databases import open_checked_engine
@@ -154,11 +153,6 @@ def unpublish(
 
         if count is None:
             return Result({"name": name}, None, ExitCode.FAILED, f"There is no publication named {name!r}.", empty=True)
-
-        text = f"Removed {name} and its {counted(count, 'trigger')}."
-        if not count and dialect_of(engine) is MYSQL:
-            text = f"Removed {name}, but found no triggers. The server hides them from users without the TRIGGER"
-            text += " privilege. If it had any, run this command again as the user who migrates."
-        return Result({"name": name, "triggers": count}, lambda: text)
+        return Result({"name": name, "triggers": count}, lambda: f"Removed {name} and its {counted(count, 'trigger')}.")
 
     return run_on_outboxes(context, remove)

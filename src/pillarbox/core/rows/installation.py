@@ -51,8 +51,21 @@ def install_triggers(builders: Sequence[Builder], begin: Begin | None = None, *,
 
 
 def remove_publication(begin: Begin, naming: Naming, name: str) -> int | None:
-    """Delete a publication's triggers and then its rows. Return the number of triggers, or None if it had neither."""
+    """Delete a publication's triggers and then its rows. Return the number of triggers, or None if it had neither.
+
+    Raises:
+        TriggersMissingError: This user cannot see or drop the triggers (PB-210). The rows are kept.
+    """
     count = _Installer(begin, naming).drop_others(name, keep=())
+    with begin() as connection:
+        tables = Tables(connection, naming, name)
+        may_have_triggers = not count and tables.is_registered() and tables.read_trigger_state() != set()
+        if may_have_triggers and not triggers_on(connection, naming).can_list_all():
+            raise TriggersMissingError(
+                f"{name} may still have triggers, which the server hides from users without the TRIGGER privilege.",
+                fix="Run the same command as the user who has installed them, or as an administrator.",
+            )
+
     with begin() as connection:
         rows = Tables(connection, naming, name).delete_all()
     return count if rows or count else None

@@ -19,6 +19,7 @@ from pillarbox.db.migrations.triggers.base import NAME, KeyColumn, Trigger, Trig
 from pillarbox.db.naming import PLAIN
 from pillarbox.errors import MigrationLockedError
 
+_ER_NO_SUCH_TABLE: Final = 1146
 _ER_SPECIFIC_ACCESS_DENIED: Final = 1227
 _ER_TRG_DOES_NOT_EXIST: Final = 1360
 _ER_BINLOG_CREATE_ROUTINE_NEED_SUPER: Final = 1419
@@ -55,6 +56,17 @@ class MysqlTriggers(Triggers):
 
     def has_column(self, column: KeyColumn) -> bool:
         return column.name.lower() in {name.lower() for name, *_ in self._query(_SELECT_COLUMNS, column.table)}
+
+    def can_list_all(self) -> bool:
+        """Try a trigger on a missing table. The server checks the user's privileges before it looks for the table."""
+        try:
+            self._query(f"CREATE TRIGGER pillarbox_trial {_DOES_NOTHING.format('pillarbox_no_such_table')}")
+        except DBAPIError as error:
+            if is_missing_privilege(error) or mysql_error_code(error) == _ER_BINLOG_CREATE_ROUTINE_NEED_SUPER:
+                return False
+            if mysql_error_code(error) != _ER_NO_SUCH_TABLE:
+                raise
+        return True
 
     def find_missing(self, triggers: Sequence[Trigger]) -> list[Trigger]:
         listed = self.list_names()
