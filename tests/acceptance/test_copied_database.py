@@ -21,6 +21,7 @@ from tests.support.cli.shop import Shop
 from tests.support.databases.migrations import on_databases
 from tests.support.frameworks.django_example import Project
 from tests.support.servers.failover import postgres_failover, run_sql
+from tests.support.servers.nats_server import Streams
 
 Copy = Callable[[str], str]
 
@@ -179,6 +180,58 @@ def test_a_staging_consumer_recognizes_productions_broker_at_another_address(
     )
     mailer.on("order.created")(lambda event: None)
     with pytest.raises(BrokerMismatchError, match="the original uses the same broker"), mailer.start(60):
+        pass
+
+
+@pytest.fixture
+def topic(request: pytest.FixtureRequest, broker_name: str, broker_url: str) -> Iterator[str]:
+    """A source that a consumer can read on the broker."""
+    if broker_name == "nats":
+        with closing(Streams(broker_url)) as streams:
+            subject = unique("orders")
+            streams.make(subject)
+            yield subject
+    else:
+        yield request.getfixturevalue("make_topic")(1) if broker_name == "kafka" else unique("orders")
+
+
+def respell(broker_url: str) -> str:
+    """Return another URL of the same broker. Redis has no name, so there only the spelling of the address differs."""
+    return f"{broker_url}/0" if broker_url.startswith("redis") else broker_url.replace("127.0.0.1", "localhost")
+
+
+@pytest.mark.matrix("each_case")
+@pytest.mark.parametrize("broker_name", ["kafka", "rabbitmq", "nats", "redis"], indirect=True)
+def test_a_copied_inbox_recognizes_productions_broker_under_another_url(
+    postgres_url: str, broker_url: str, topic: str, copy: Copy, inline: Inline
+) -> None:
+    if broker_url.startswith("amqp"):
+        broker_url += "?allow_delivery_limit=*&allow_discard=*"  # so that it needs no management API
+    install(postgres_url, ["inbox"])
+    with create_mailer(postgres_url, broker_url, [], topic).start(60):
+        pass
+    staging = copy(postgres_url)
+    discard_unfinished(inline, staging)
+
+    mailer = create_mailer(staging, respell(broker_url), [], topic)
+    with pytest.raises(BrokerMismatchError, match="the original uses the same broker"), mailer.start(60):
+        pass
+
+
+def test_a_running_consumer_keeps_its_broker_in_the_record(
+    postgres_url: str, redis_url: str, copy: Copy, inline: Inline, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`accept-database` empties the record, and a broker's upgrade changes its identity, without a new start."""
+    monkeypatch.setattr(heartbeat, "_HOME_SECONDS", 0.0)
+    install(postgres_url, ["inbox"])
+    topic = unique("orders")
+    with create_mailer(postgres_url, redis_url, [], topic).start(60):
+        assert inline.run("accept-database", "--database", postgres_url, "--reason", "failover").code == 0
+        wait_until(lambda: "redis" in run_sql(postgres_url, "SELECT MAX(home) FROM pillarbox_inbox_pruning")[0])
+    staging = copy(postgres_url)
+    discard_unfinished(inline, staging)
+
+    with pytest.raises(BrokerMismatchError), create_mailer(staging, redis_url, [], topic).start(60):
         pass
 
 

@@ -105,7 +105,7 @@ def test_an_accepted_database_forgets_the_originals_addresses(url: str) -> None:
 def test_a_test_system_and_its_own_copy_refuse_each_broker_of_the_original(url: str) -> None:
     def is_refused(part: Part, broker: str) -> bool:
         try:
-            run(url, home.record_home, part, brokers=["redis://own/", broker])
+            home.refuse_brokers(run(url, home.read_home, part), ["redis://own/", broker])
         except BrokerMismatchError:
             return True
         return False
@@ -128,6 +128,14 @@ def test_a_test_system_and_its_own_copy_refuse_each_broker_of_the_original(url: 
     assert run(url, read_task_brokers, ()) == {}  # The test system's relays record their own.
     assert not is_refused("inbox", "redis://third/")
     assert is_refused("inbox", "redis://first/")
+
+
+@on_databases("postgres")
+def test_a_broker_that_often_changes_its_name_keeps_its_address_in_the_record(url: str) -> None:
+    for number in range(40):
+        run(url, home.record_home, "inbox", brokers=["amqp at rabbit:5672", f"rabbit@{number}"])
+        assert {"amqp at rabbit:5672", f"rabbit@{number}"} <= set(run(url, home.read_home, "inbox").brokers)
+    assert len(run(url, home.read_home, "inbox").brokers) == 32
 
 
 @on_databases("postgres")

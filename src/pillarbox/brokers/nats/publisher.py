@@ -29,7 +29,6 @@ from pillarbox.brokers.nats.jetstream import JetStreamApi
 from pillarbox.brokers.nats.url import NatsUrl, parse_nats_url, publish_subject_error, subject_of
 from pillarbox.brokers.ordering import STOP_SENDING_FRACTION, QueuedBatch, QueuedMessage, SendQueue
 from pillarbox.brokers.publishing import (
-    BrokerIdentity,
     Confirmed,
     FailureScope,
     InFlightBatch,
@@ -40,7 +39,6 @@ from pillarbox.brokers.publishing import (
     Unknown,
     to_unavailable,
 )
-from pillarbox.brokers.url import format_addresses
 from pillarbox.errors import PillarboxError
 from pillarbox.events.message import Message
 from pillarbox.support.text.logs import get_logger
@@ -444,8 +442,7 @@ class NatsPublisher(ThreadedPublisher[PublisherSession]):
     def __init__(self, url: str, *, timeout: float) -> None:
         """``url`` has the form ``nats://user:password@host:4222``. Comma-separated hosts are tried in turn."""
         self._url = parse_nats_url(url)
-        identity = BrokerIdentity("nats", format_addresses(self._url.hosts))
-        super().__init__(f"NATS at {self._url.redacted}", identity, timeout)
+        super().__init__(f"NATS at {self._url.redacted}", self._url.identify(), timeout)
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
         """Publish the messages and wait for their outcomes. Messages with the same key are sent one at a time.

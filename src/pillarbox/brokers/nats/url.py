@@ -7,7 +7,15 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from pillarbox.brokers.credentials import PASSWORD_FILE, Reloading, load_password, load_tls_context, refuse_tls_options
-from pillarbox.brokers.url import TLS_OPTIONS, format_host, parse_bool_option, parse_broker_url, refuse_unknown_options
+from pillarbox.brokers.publishing import BrokerIdentity
+from pillarbox.brokers.url import (
+    TLS_OPTIONS,
+    format_addresses,
+    format_host,
+    parse_bool_option,
+    parse_broker_url,
+    refuse_unknown_options,
+)
 from pillarbox.errors import InvalidUrlError
 from pillarbox.events.message import Message
 
@@ -45,6 +53,9 @@ class NatsUrl(NamedTuple):
 
     def __repr__(self) -> str:
         return f"<NatsUrl {self.redacted}>"
+
+    def identify(self, cluster_name: str = "", version: str = "") -> BrokerIdentity:
+        return BrokerIdentity("nats", format_addresses(self.hosts), cluster_id=cluster_name, version=version)
 
     @property
     def password(self) -> str | None:

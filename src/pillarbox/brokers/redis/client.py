@@ -14,6 +14,7 @@ import redis
 
 from pillarbox.brokers import credentials
 from pillarbox.brokers import url as urls
+from pillarbox.brokers.publishing import BrokerIdentity
 from pillarbox.errors import (
     AccessDeniedError,
     BrokerError,
@@ -63,6 +64,10 @@ class RedisUrl:
             credentials.load_tls_context(parts)
         else:
             credentials.refuse_tls_options(parts, fix="Begin the URL with rediss://.")
+
+    def identify(self) -> BrokerIdentity:
+        """Identify the server by its address, because Redis has no ID that survives a restart."""
+        return BrokerIdentity("redis", urls.format_addresses(self.parts.hosts), namespace=f"database {self.database}")
 
     def create_connection(self, timeout: float) -> redis.Connection:
         """Create a connection that is not connected yet. It does not retry commands."""

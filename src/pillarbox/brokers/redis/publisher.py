@@ -34,7 +34,6 @@ from pillarbox.brokers.redis import durability
 from pillarbox.brokers.redis.client import Command, RedisClient, find_error, is_access_denied
 from pillarbox.brokers.redis.durability import ServerSettings
 from pillarbox.brokers.redis.entries import Fields, encode_message
-from pillarbox.brokers.url import format_addresses
 from pillarbox.errors import BrokerError
 from pillarbox.events.message import Message
 
@@ -51,9 +50,7 @@ class RedisPublisher(Publisher):
         self._pid = os.getpid()
 
     def identity(self) -> BrokerIdentity:
-        """Identify the server by its address, because Redis has no ID that survives a restart."""
-        url = self._client.url
-        return BrokerIdentity("redis", format_addresses(url.parts.hosts), namespace=f"database {url.database}")
+        return self._client.url.identify()
 
     def open(self) -> None:
         """Connect. Raise BrokerMisconfiguredError (PB-170) if the server's settings can lose events."""

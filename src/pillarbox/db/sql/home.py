@@ -69,12 +69,11 @@ def refuse_copy(connection: Connection, part: Part) -> None:
 
 
 def record_home(connection: Connection, part: Part, brokers: Collection[str] = ()) -> str:
-    """Like `describe_copy`. If the database is no copy, call `refuse_brokers`, and record what is new."""
+    """Like `describe_copy`. If the database is no copy, record what is new."""
     home = read_home(connection, part)
     here = _locate(connection)
     if description := _compare(connection, part, home, here):
         return description
-    refuse_brokers(home, brokers)
 
     updated = replace(
         home,
@@ -139,7 +138,9 @@ def _compare(connection: Connection, part: Part, home: Home, here: Home) -> str:
 
 
 def _append(known: tuple[str, ...], new: Collection[str]) -> tuple[str, ...]:
-    return tuple(dict.fromkeys((*known, *new)))[-_MAX_NAMES:]
+    if set(known).issuperset(new):
+        return known
+    return (*(name for name in known if name not in new), *new)[-_MAX_NAMES:]
 
 
 def _locate(connection: Connection) -> Home:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import closing, suppress
 from functools import partial
 
+from pillarbox.brokers.consuming import Source
 from pillarbox.brokers.durability import NotDurableError
 from pillarbox.brokers.resolved import ResolvedBroker
 from pillarbox.core.consumer.transactions.shared_connections import SharedConnections
@@ -24,8 +25,22 @@ def refuse_copy(broker: ResolvedBroker, connections: SharedConnections) -> None:
         raise CopiedDatabaseError(description)
 
     home = connections.run_sql(partial(read_home, part="inbox"), writes=False)
-    if home.refused_brokers and addresses and broker.adapter.publisher:  # Another address may lead to the same broker.
+    refuse_brokers(home, addresses)
+
+    # Another address may lead to the same broker. A source would subscribe before it knows that, so ask a publisher.
+    if home.refused_brokers and addresses and broker.adapter.publisher:
         with closing(broker.for_consumer({}).publisher(timeout=20)) as publisher:
             with suppress(NotDurableError):  # That concerns only those who publish.
                 publisher.open()
             refuse_brokers(home, list_names([publisher.identity()]))
+
+
+def record_broker(source: Source, connections: SharedConnections) -> None:
+    """Record what an open source knows about its broker, so that a copy of this database recognizes that broker."""
+    names = sorted(list_broker_names(source))
+    if names and dialect_of(connections.engine).has_server:
+        connections.run_sql(partial(record_home, part="inbox", brokers=names), writes=True)
+
+
+def list_broker_names(source: Source) -> set[str]:
+    return list_names([getattr(source, "broker_identity", None)])

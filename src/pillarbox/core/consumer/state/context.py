@@ -74,6 +74,7 @@ class ConsumerContext(ABC):
         self.offered_sources: Collection[str] = ()  # While it is behind: the sources that idle processes also read.
         self.unknown_types = UnknownTypes(name, self.handlers, failures, self.stats, self.clock.monotonic)
         self.queue_traits: dict[str, QueueTraits] = {}  # The source updates this whenever it reconnects.
+        self.list_broker_names: Callable[[], Collection[str]] = set  # as the source's latest connection reports them
         self.outage = OutageTracker(_log, f"consumer {name}", "its database or broker", self.clock.monotonic)
         self.internal_errors = InternalErrors(name)
         self.send_heartbeat: Callable[[], None] = lambda: None  # During a run, it does not wait for the next interval.

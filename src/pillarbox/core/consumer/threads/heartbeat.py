@@ -50,7 +50,7 @@ _log = get_logger("pillarbox.consumer")
 
 _SAMPLE_SECONDS: Final = 1.0
 _WAIT_SECONDS: Final = 2.0  # how long the first and the last heartbeat may delay the consumer
-_HOME_SECONDS: Final = 60.0  # how soon the new identity is recorded after a failover behind the same address
+_HOME_SECONDS: Final = 60.0  # how soon a new identity is recorded, after a failover or the broker's upgrade
 
 T = TypeVar("T")
 
@@ -357,7 +357,8 @@ class _Sender:
 
             if now >= self._record_home_at:
                 self._record_home_at = now + _HOME_SECONDS
-                self._run_sql(partial(record_home, part="inbox"))
+                brokers = {name for entry in self.entries.copy() for name in entry.runtime.list_broker_names()}
+                self._run_sql(partial(record_home, part="inbox", brokers=sorted(brokers)))
 
             for entry in entries:
                 entry.has_warned = False
