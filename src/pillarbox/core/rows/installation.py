@@ -54,18 +54,18 @@ def remove_publication(begin: Begin, naming: Naming, name: str) -> int | None:
     """Delete a publication's triggers and then its rows. Return the number of triggers, or None if it had neither.
 
     Raises:
-        TriggersMissingError: This user cannot see or drop the triggers (PB-210). The rows are kept.
+        TriggersMissingError: This user cannot see or drop a trigger (PB-210). The rows are kept.
     """
-    count = _Installer(begin, naming).drop_others(name, keep=())
     with begin() as connection:
         tables = Tables(connection, naming, name)
-        may_have_triggers = not count and tables.is_registered() and tables.read_trigger_state() != set()
-        if may_have_triggers and not triggers_on(connection, naming).can_list_all():
+        state = tables.read_trigger_state() if tables.is_registered() else None
+        if hidden := triggers_on(connection, naming).count_hidden(state or set()):
             raise TriggersMissingError(
-                f"{name} may still have triggers, which the server hides from users without the TRIGGER privilege.",
-                fix="Run the same command as the user who has installed them, or as an administrator.",
+                f"This user lacks the TRIGGER privilege to drop {counted(hidden, 'trigger')} of {name}.",
+                fix="Run the same command as the user who migrates, or as an administrator.",
             )
 
+    count = _Installer(begin, naming).drop_others(name, keep=())
     with begin() as connection:
         rows = Tables(connection, naming, name).delete_all()
     return count if rows or count else None

@@ -288,42 +288,44 @@ def test_a_role_that_only_the_session_has_activated_can_unpublish(catalog: Catal
     assert not accounts.execute("SELECT 1 FROM information_schema.triggers WHERE trigger_schema = DATABASE()")
 
 
+def record_state(catalog: Catalog) -> None:
+    """Store the triggers' state, as a running relay does."""
+    state = require_triggers(catalog.builder)
+    with catalog.engine.begin() as connection:
+        catalog.builder.tables(connection).write_trigger_state(state)
+
+
 @pytest.mark.matrix("each_case")
-@on_databases("mysql", "mariadb")
-@pytest.mark.parametrize("is_trusted", [False, True])
-def test_unpublish_refuses_a_user_who_cannot_see_the_triggers(
-    catalog: Catalog, accounts: Accounts, inline: Inline, is_trusted: bool
+@on_databases("mysql", "mysql57", "mariadb")
+@pytest.mark.parametrize("visible", [[], ["products"]], ids=["none", "some"])
+def test_unpublish_refuses_a_user_who_cannot_see_all_triggers(
+    catalog: Catalog, accounts: Accounts, inline: Inline, visible: list[str]
 ) -> None:
+    record_state(catalog)
     user = accounts.create("operator")
-    accounts.execute(f"GRANT SELECT, INSERT, UPDATE, DELETE ON {accounts.database}.* TO {user}")
-    if is_trusted:
-        accounts.allow_triggers(user)
+    grants = [f"GRANT TRIGGER ON {table} TO {user}" for table in visible]
+    accounts.execute(f"GRANT SELECT, INSERT, UPDATE, DELETE ON {accounts.database}.* TO {user}", *grants)
     url = accounts.connect(user).url.render_as_string(hide_password=False)
 
     assert inline.run("unpublish", "products", "--yes", "--database", url).code != 0
-    assert catalog.execute("SELECT COUNT(*) FROM pillarbox_ledger") == [(2,)]
-    catalog.execute("UPDATE products SET name = 'marked'")
+    require_triggers(catalog.builder)
+    catalog.execute("UPDATE products SET name = 'still published'")
+    catalog.assert_exact()
 
     assert inline.run("unpublish", "products", "--yes", "--database", catalog.url).code == 0
-
     catalog.execute("UPDATE products SET name = 'private'")
     assert not catalog.execute("SELECT 1 FROM pillarbox_marker")
 
 
-@on_databases("mysql", "mariadb")
-def test_unpublish_succeeds_when_the_triggers_are_already_gone(catalog: Catalog) -> None:
+@on_databases("mysql", "mysql57", "mariadb")
+def test_unpublish_needs_no_trigger_privilege_once_the_triggers_are_gone(catalog: Catalog, accounts: Accounts) -> None:
+    record_state(catalog)
     remove_triggers(catalog)
-    assert remove_publication(catalog.engine.begin, PLAIN, "products") == 0
-    assert not catalog.execute("SELECT 1 FROM pillarbox_ledger")
-
-
-@on_databases("mysql")
-def test_unpublishing_a_model_without_triggers_needs_no_trigger_privilege(create_catalog, accounts: Accounts) -> None:
-    create_catalog(triggers=False, check_every=60)
-    accounts.execute("UPDATE pillarbox_publication SET trigger_state = ''")  # as a relay records it
     user = accounts.create("operator")
     accounts.execute(f"GRANT SELECT, DELETE ON {accounts.database}.* TO {user}")
+
     assert remove_publication(accounts.connect(user).begin, PLAIN, "products") == 0
+    assert not catalog.execute("SELECT 1 FROM pillarbox_ledger")
 
 
 @on_databases("mysql")

@@ -114,9 +114,9 @@ class Triggers(ABC):
     def list_names(self, publication: str | None = None) -> set[str]:
         return {name for name, _ in self.list_installed(publication)}
 
-    def can_list_all(self) -> bool:
-        """Return False if the server may hide triggers from this user. On MySQL, this commits the transaction."""
-        return True
+    def count_hidden(self, state: set[str]) -> int:
+        """Count the triggers of an earlier `read_state` that still exist, but that this user cannot list."""
+        return 0
 
     def find_missing(self, triggers: Sequence[Trigger]) -> list[Trigger]:
         """Return those that do not record their table's changes."""

@@ -15,11 +15,10 @@ from sqlalchemy.exc import DBAPIError
 from pillarbox.db.errors import is_missing_privilege, mysql_error_code
 from pillarbox.db.migrations.table_locks import MYSQL_TIMEOUTS, run_mysql_statement, run_statement
 from pillarbox.db.migrations.triggers import base
-from pillarbox.db.migrations.triggers.base import NAME, KeyColumn, Trigger, Triggers, Watch, digest, refuse
+from pillarbox.db.migrations.triggers.base import NAME, KeyColumn, Trigger, Triggers, Watch, digest, name_prefix, refuse
 from pillarbox.db.naming import PLAIN
 from pillarbox.errors import MigrationLockedError
 
-_ER_NO_SUCH_TABLE: Final = 1146
 _ER_SPECIFIC_ACCESS_DENIED: Final = 1227
 _ER_TRG_DOES_NOT_EXIST: Final = 1360
 _ER_BINLOG_CREATE_ROUTINE_NEED_SUPER: Final = 1419
@@ -57,26 +56,19 @@ class MysqlTriggers(Triggers):
     def has_column(self, column: KeyColumn) -> bool:
         return column.name.lower() in {name.lower() for name, *_ in self._query(_SELECT_COLUMNS, column.table)}
 
-    def can_list_all(self) -> bool:
-        """Try a trigger on a missing table. The server checks the user's privileges before it looks for the table."""
-        try:
-            self._query(f"CREATE TRIGGER pillarbox_trial {_DOES_NOTHING.format('pillarbox_no_such_table')}")
-        except DBAPIError as error:
-            if is_missing_privilege(error) or mysql_error_code(error) == _ER_BINLOG_CREATE_ROUTINE_NEED_SUPER:
-                return False
-            if mysql_error_code(error) != _ER_NO_SUCH_TABLE:
-                raise
-        return True
-
     def find_missing(self, triggers: Sequence[Trigger]) -> list[Trigger]:
         listed = self.list_names()
         unlisted = super().find_missing(triggers)
         return [trigger for trigger in unlisted if trigger.name in listed or not self._is_only_hidden(trigger.name)]
 
+    def count_hidden(self, state: set[str]) -> int:
+        unlisted = state - self.list_names()
+        return sum(self._is_only_hidden(name) for name in unlisted if name.startswith(name_prefix(self.naming)))
+
     def _is_only_hidden(self, name: str) -> bool:
         """Return True if an unlisted trigger exists. MySQL lists them only to users with the TRIGGER privilege."""
         try:
-            self._query(f"SHOW CREATE TRIGGER {name}")
+            self._query(f"SHOW CREATE TRIGGER {self._quote(name)}")
         except DBAPIError as error:
             if mysql_error_code(error) not in (_ER_TRG_DOES_NOT_EXIST, _ER_SPECIFIC_ACCESS_DENIED):
                 raise
@@ -101,7 +93,7 @@ class MysqlTriggers(Triggers):
         """No catalog shows a TRUNCATE without the PROCESS privilege, so one fact is that a table has rows."""
         names = {trigger.name for trigger in triggers}
         created = self._query(f"SELECT trigger_name, created {_FROM_TRIGGERS} ORDER BY trigger_name")
-        state = {digest([(name, str(time)) for name, time in created if name in names])}
+        state = {digest([(name, str(time)) for name, time in created if name in names]), *names}
 
         for table in {trigger.column.table for trigger in triggers}:
             for (partition,) in self._query(_SELECT_PARTITIONS, table):
