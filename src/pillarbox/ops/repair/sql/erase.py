@@ -296,7 +296,7 @@ class Erasure:
 
         for name in connection.scalars(slow.distinct()).all():
             stored = select(entry.row_key).where(entry.publication == name, self._match_stored_deletion())
-            for keys in chunked(connection.scalars(stored).all(), _SCAN_SIZE):
+            for keys in chunked(connection.scalars(stored).all(), _BATCH_SIZE):
                 may_concern = (marker.publication == name) & (~names_a_row | marker.row_key.in_(keys))
                 if connection.scalar(slow.where(may_concern).limit(1)):
                     return [name]
