@@ -1,5 +1,6 @@
 """Relays and consumers refuse a copy of their database, and accept the same database at a new address or server."""
 
+import re
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -197,7 +198,9 @@ def topic(request: pytest.FixtureRequest, broker_name: str, broker_url: str) -> 
 
 def respell(broker_url: str) -> str:
     """Return another URL of the same broker. Redis has no name, so there only the spelling of the address differs."""
-    return f"{broker_url}/0" if broker_url.startswith("redis") else broker_url.replace("127.0.0.1", "localhost")
+    if broker_url.startswith("redis"):
+        return f"{broker_url}/0"
+    return re.sub(r"127\.0\.0\.1(:\d+)", r"localhost\1,localhost:1", broker_url)
 
 
 @pytest.mark.matrix("each_case")
@@ -221,7 +224,7 @@ def test_a_copied_inbox_recognizes_productions_broker_under_another_url(
 def test_a_running_consumer_keeps_its_broker_in_the_record(
     postgres_url: str, redis_url: str, copy: Copy, inline: Inline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`accept-database` empties the record, and a broker's upgrade changes its identity, without a new start."""
+    """`accept-database` empties the record, and a broker's failover can change its name, without a new start."""
     monkeypatch.setattr(heartbeat, "_HOME_SECONDS", 0.0)
     install(postgres_url, ["inbox"])
     topic = unique("orders")

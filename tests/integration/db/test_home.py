@@ -115,6 +115,7 @@ def test_a_test_system_and_its_own_copy_refuse_each_broker_of_the_original(url: 
     for broker in ("redis://first/", "redis://second/"):
         run(url, home.record_home, "inbox", brokers=[broker])
     brokers = [("outbox", str(tasks)), ("inbox", "redis://first/"), ("inbox", "redis://second/")]
+    brokers += [("inbox", str(tasks)), ("outbox", "redis://first/")]
 
     run(url, accept_test_copy)  # This is still the original.
     assert not any(run(url, home.read_home, part).refused_brokers for part in TABLES)
@@ -171,6 +172,8 @@ def test_outdated_tables_must_be_migrated_before_they_are_accepted(sqlite_url: s
 def test_a_consumers_broker_is_recorded_by_each_host_without_credentials_and_options() -> None:
     broker = ResolvedBroker.of("amqp://ann:secret@First:5672,second:5672/shop?heartbeat=5")
     assert broker.list_addresses() == ["amqp://first:5672/shop", "amqp://second:5672/shop"]
+    for driver in ("postgresql", "postgresql+psycopg"):
+        assert ResolvedBroker.of(f"database+{driver}://db/shop").list_addresses() == ["database://db/shop"]
 
 
 @pytest.mark.parametrize(
@@ -181,8 +184,9 @@ def test_a_consumers_broker_is_recorded_by_each_host_without_credentials_and_opt
         ((("a",), "", "id"), (("b",), "", "id"), True),
         ((("a",), "", "id"), (("a",), "", "other id"), False),
         ((("a",), "", "name", "4.0"), (("a",), "", "other name", "4.1"), True),
+        ((("a",), "", "name", "4.0"), (("b",), "", "name", "4.1"), True),
     ],
-    ids=["one address", "other namespace", "same ID", "other ID", "same address and no ID"],
+    ids=["one address", "other namespace", "same ID", "other ID", "same address and no ID", "upgraded"],
 )
 def test_which_broker_may_be_the_originals(original: tuple, other: tuple, may_be_same: bool) -> None:
     first, second = (list_names([None, BrokerIdentity("amqp", *fields)]) for fields in (original, other))

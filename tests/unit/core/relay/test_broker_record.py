@@ -56,6 +56,12 @@ def test_each_node_name_of_an_unnamed_cluster_counts_as_a_change_only_once() -> 
         check_broker(record, KNOWN._replace(addresses=("old:1",)), connected=True)
 
 
+def test_a_node_name_is_not_recorded_if_the_url_lists_several_nodes() -> None:
+    record = check_broker(None, KNOWN._replace(cluster_id="rabbit@a"), connected=True)
+    assert record == BrokerRecord(KNOWN._replace(cluster_id=""))
+    assert check_broker(record, KNOWN._replace(cluster_id="rabbit@b"), connected=True) == record
+
+
 def test_a_schema_is_compared_only_after_the_publisher_has_connected() -> None:
     broker = BrokerIdentity("database", ("db:5432",), "shop")
     record = BrokerRecord(broker._replace(namespace="shop, schema public"))

@@ -50,7 +50,7 @@ _log = get_logger("pillarbox.consumer")
 
 _SAMPLE_SECONDS: Final = 1.0
 _WAIT_SECONDS: Final = 2.0  # how long the first and the last heartbeat may delay the consumer
-_HOME_SECONDS: Final = 60.0  # how soon a new identity is recorded, after a failover or the broker's upgrade
+_HOME_SECONDS: Final = 60.0  # how soon a new identity is recorded, after a failover of the database or the broker
 
 T = TypeVar("T")
 

@@ -23,14 +23,14 @@ def accept_original(connection: Connection, *, by: str, reason: str) -> None:
 
 def accept_test_copy(connection: Connection) -> None:
     """If the database is a copy, let relays and consumers use it with any broker except the original's."""
-    refused: set[str] = set()  # The outbox knows its broker's identity, which helps the consumers beside it too.
-    for part in list_parts(connection):
-        if home.describe_copy(connection, part):
-            original = home.read_home(connection, part)
-            refused.update(
-                original.refused_brokers, forget_brokers(connection) if part == "outbox" else original.brokers
-            )
-            home.move_home(connection, part, refused_brokers=refused)
+    copied = [part for part in list_parts(connection) if home.describe_copy(connection, part)]
+    refused: set[str] = set()
+    for part in copied:
+        original = home.read_home(connection, part)
+        refused.update(original.refused_brokers, forget_brokers(connection) if part == "outbox" else original.brokers)
+
+    for part in copied:  # The relays and the consumers may each know names that the others do not.
+        home.move_home(connection, part, refused_brokers=refused)
 
 
 def list_parts(connection: Connection) -> list[Part]:
