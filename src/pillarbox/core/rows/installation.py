@@ -58,11 +58,10 @@ def remove_publication(begin: Begin, naming: Naming, name: str) -> int | None:
     """
     with begin() as connection:
         tables = Tables(connection, naming, name)
-        state = tables.read_trigger_state() if tables.is_registered() else None
-        if hidden := triggers_on(connection, naming).count_hidden(state or set()):
+        if tables.is_registered() and triggers_on(connection, naming).may_hide(name, tables.read_trigger_state()):
             raise TriggersMissingError(
-                f"This user lacks the TRIGGER privilege to drop {counted(hidden, 'trigger')} of {name}.",
-                fix="Run the same command as the user who migrates, or as an administrator.",
+                f"{name} may have triggers that the server hides from this user, or does not let it drop.",
+                fix="Run the same command as a user who can create triggers, such as the one who migrates.",
             )
 
     count = _Installer(begin, naming).drop_others(name, keep=())

@@ -297,11 +297,12 @@ def record_state(catalog: Catalog) -> None:
 
 @pytest.mark.matrix("each_case")
 @on_databases("mysql", "mysql57", "mariadb")
-@pytest.mark.parametrize("visible", [[], ["products"]], ids=["none", "some"])
+@pytest.mark.parametrize(("visible", "has_relay"), [([], True), (["products"], True), ([], False)], ids=str)
 def test_unpublish_refuses_a_user_who_cannot_see_all_triggers(
-    catalog: Catalog, accounts: Accounts, inline: Inline, visible: list[str]
+    catalog: Catalog, accounts: Accounts, inline: Inline, visible: list[str], has_relay: bool
 ) -> None:
-    record_state(catalog)
+    if has_relay:
+        record_state(catalog)
     user = accounts.create("operator")
     grants = [f"GRANT TRIGGER ON {table} TO {user}" for table in visible]
     accounts.execute(f"GRANT SELECT, INSERT, UPDATE, DELETE ON {accounts.database}.* TO {user}", *grants)
@@ -326,6 +327,20 @@ def test_unpublish_needs_no_trigger_privilege_once_the_triggers_are_gone(catalog
 
     assert remove_publication(accounts.connect(user).begin, PLAIN, "products") == 0
     assert not catalog.execute("SELECT 1 FROM pillarbox_ledger")
+
+
+@on_databases("mysql", "mysql57", "mariadb")
+def test_without_triggers_and_their_names_only_the_privilege_shows_that_none_is_hidden(
+    catalog: Catalog, accounts: Accounts
+) -> None:
+    remove_triggers(catalog)
+    user = accounts.create("operator")
+    accounts.execute(f"GRANT SELECT, DELETE ON {accounts.database}.* TO {user}")
+    accounts.allow_triggers(user)
+
+    with pytest.raises(PillarboxError, match="PB-210"):
+        remove_publication(accounts.connect(user).begin, PLAIN, "products")
+    assert remove_publication(catalog.engine.begin, PLAIN, "products") == 0
 
 
 @on_databases("mysql")

@@ -114,9 +114,9 @@ class Triggers(ABC):
     def list_names(self, publication: str | None = None) -> set[str]:
         return {name for name, _ in self.list_installed(publication)}
 
-    def count_hidden(self, state: set[str]) -> int:
-        """Count the triggers of an earlier `read_state` that still exist, but that this user cannot list."""
-        return 0
+    def may_hide(self, publication: str, state: set[str] | None) -> bool:
+        """Return True if `list_names` may miss a trigger. ``state`` is an earlier `read_state`, if there is one."""
+        return False
 
     def find_missing(self, triggers: Sequence[Trigger]) -> list[Trigger]:
         """Return those that do not record their table's changes."""

@@ -19,6 +19,7 @@ from pillarbox.db.migrations.triggers.base import NAME, KeyColumn, Trigger, Trig
 from pillarbox.db.naming import PLAIN
 from pillarbox.errors import MigrationLockedError
 
+_ER_NO_SUCH_TABLE: Final = 1146
 _ER_SPECIFIC_ACCESS_DENIED: Final = 1227
 _ER_TRG_DOES_NOT_EXIST: Final = 1360
 _ER_BINLOG_CREATE_ROUTINE_NEED_SUPER: Final = 1419
@@ -61,9 +62,22 @@ class MysqlTriggers(Triggers):
         unlisted = super().find_missing(triggers)
         return [trigger for trigger in unlisted if trigger.name in listed or not self._is_only_hidden(trigger.name)]
 
-    def count_hidden(self, state: set[str]) -> int:
-        unlisted = state - self.list_names()
-        return sum(self._is_only_hidden(name) for name in unlisted if name.startswith(name_prefix(self.naming)))
+    def may_hide(self, publication: str, state: set[str] | None) -> bool:
+        listed = self.list_names(publication)
+        if state is None:
+            return not listed and not self._may_create_triggers()
+        return any(self._is_only_hidden(name) for name in state - listed if name.startswith(name_prefix(self.naming)))
+
+    def _may_create_triggers(self) -> bool:
+        """Try one on a missing table, because the server checks privileges first. This commits the transaction."""
+        try:
+            self._query(f"CREATE TRIGGER pillarbox_trial {_DOES_NOTHING.format('pillarbox_no_such_table')}")
+        except DBAPIError as error:
+            if is_missing_privilege(error) or mysql_error_code(error) == _ER_BINLOG_CREATE_ROUTINE_NEED_SUPER:
+                return False
+            if mysql_error_code(error) != _ER_NO_SUCH_TABLE:
+                raise
+        return True
 
     def _is_only_hidden(self, name: str) -> bool:
         """Return True if an unlisted trigger exists. MySQL lists them only to users with the TRIGGER privilege."""
