@@ -221,6 +221,22 @@ def test_a_copied_inbox_recognizes_productions_broker_under_another_url(
         pass
 
 
+def test_a_staging_relay_recognizes_a_node_of_productions_unnamed_rabbitmq_cluster(
+    postgres_url: str, rabbitmq_url: str, copy: Copy, inline: Inline
+) -> None:
+    production = Shop.create(postgres_url, respell(rabbitmq_url))
+    result = inline.run("switch-broker", "--reason", "first", "--json", env=production.env)
+    assert result.json["broker"]["cluster_id"] == ""
+    with relay_for(postgres_url, production.broker).running():
+        wait_until(lambda: production.rows("SELECT 1 FROM pillarbox_state WHERE strpos(home, '@') > 0"))
+    staging = Shop(copy(postgres_url), rabbitmq_url)
+    discard_unfinished(inline, staging.database)
+
+    staging.add_events(1, to=unique("products"))
+    with pytest.raises(BrokerMismatchError, match="the original uses the same broker"):
+        publish(staging)
+
+
 def test_a_running_consumer_keeps_its_broker_in_the_record(
     postgres_url: str, redis_url: str, copy: Copy, inline: Inline, monkeypatch: pytest.MonkeyPatch
 ) -> None:

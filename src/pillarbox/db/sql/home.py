@@ -47,7 +47,8 @@ class Home(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         identity: The server and the database, as last seen.
         addresses: The addresses at which relays or consumers have reached it.
-        brokers: The brokers from which an inbox's consumers have read. An outbox has its own record of brokers.
+        brokers: The brokers from which an inbox's consumers have read. For an outbox, the names that its own record of
+            brokers omits.
         refused_brokers: In a test system's copy, the brokers of the original.
     """
 

@@ -73,7 +73,8 @@ def _record(
 ) -> tuple[Switch | None, dict[str, Switch]]:
     events = None
     if event_broker is not None:
-        events = Switch(event_broker, broker_registry.switch_broker(connection, event_broker, by=by, reason=reason))
+        old = broker_registry.switch_broker(connection, event_broker, by=by, reason=reason)
+        events = Switch(broker_registry.without_node_name(event_broker), old)
 
     if not task_brokers:
         return events, {}

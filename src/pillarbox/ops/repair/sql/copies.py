@@ -27,7 +27,9 @@ def accept_test_copy(connection: Connection) -> None:
     refused: set[str] = set()
     for part in copied:
         original = home.read_home(connection, part)
-        refused.update(original.refused_brokers, forget_brokers(connection) if part == "outbox" else original.brokers)
+        refused.update(original.refused_brokers, original.brokers)
+    if "outbox" in copied:
+        refused.update(forget_brokers(connection))
 
     for part in copied:  # The relays and the consumers may each know names that the others do not.
         home.move_home(connection, part, refused_brokers=refused)
