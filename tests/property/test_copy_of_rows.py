@@ -13,6 +13,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy.orm.exc import ObjectDeletedError, StaleDataError
 
 from pillarbox.db.markers import Priority
+from pillarbox.errors import MigrationLockedError
 from services.waiting import wait_until
 from tests.support.cli.processes import Cli
 from tests.support.databases.migrations import on_databases
@@ -93,7 +94,8 @@ def test_the_copy_is_exact_after_random_writes_and_crashes(
                         count = count_events()
                         wait_until(lambda count=count: count_events() > count)
                         catalog.builder.build(Priority.LIVE)
-                        items.builder.build(Priority.LIVE)
+                        with suppress(MigrationLockedError):  # A builder gives way to the writer's TRUNCATE.
+                            items.builder.build(Priority.LIVE)
         finally:
             stopping.set()
         for writer in writers:
