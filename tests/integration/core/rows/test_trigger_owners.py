@@ -1,7 +1,9 @@
 """A trigger runs with another user's rights. Nobody can borrow them, and writes outlive the user who has migrated."""
 
+from itertools import pairwise
+
 import pytest
-from sqlalchemy import Engine, text
+from sqlalchemy import Engine, event, text
 
 from pillarbox import PillarboxError
 from pillarbox.core.rows.installation import install_triggers, remove_publication, require_triggers
@@ -274,6 +276,37 @@ def test_a_role_that_only_the_session_has_activated_leaves_no_trigger_that_fails
     migrate(catalog, engine)
     catalog.execute("UPDATE products SET name = 'after'")
     catalog.assert_exact()
+
+
+@on_databases("mysql")
+def test_the_database_is_selected_again_after_each_change_of_role(catalog: Catalog, accounts: Accounts) -> None:
+    """MySQL 8.0 otherwise ignores the user's privileges on it. Without a role, nothing needs to change."""
+    user, role = accounts.create("migrator"), accounts.create("deployers", "ROLE")
+    accounts.execute(f"GRANT ALL ON {accounts.database}.* TO {user}")
+
+    def list_changes() -> set[tuple[str, str]]:
+        engine, sent = accounts.connect(user), []
+        event.listen(engine, "before_cursor_execute", lambda _connection, _cursor, sql, *_: sent.append(sql))
+        migrate(catalog, engine)
+        return set(pairwise(sql[:3] for sql in sent if sql.startswith(("SET ROLE", "USE"))))
+
+    assert list_changes() == set()
+    accounts.execute(f"GRANT {role} TO {user}", f"SET DEFAULT ROLE {role} TO {user}")
+    assert list_changes() == {("SET", "USE"), ("USE", "SET")}
+
+
+@on_databases("mariadb", "mysql57")
+def test_looking_for_triggers_opens_no_other_database(catalog: Catalog) -> None:
+    sent: list[str] = []
+    event.listen(Engine, "before_cursor_execute", record := lambda _connection, _cursor, sql, *_: sent.append(sql))
+    try:
+        migrate(catalog, catalog.engine)
+        examine(Config(database=catalog.url), Options(only=["published-rows"]))
+    finally:
+        event.remove(Engine, "before_cursor_execute", record)
+
+    queries = {sql.replace("%s", "''") for sql in sent if "information_schema.triggers" in sql}
+    assert {catalog.execute(f"EXPLAIN {sql}")[0][-1].count("Scanned 1 database") for sql in queries} == {1}
 
 
 @on_databases("mysql")

@@ -46,7 +46,8 @@ _SELECT_ENGINE_WITHOUT_TRANSACTIONS: Final = f"""
 """
 _SELECT_OWN_DATABASE: Final = "SELECT 1 FROM information_schema.schemata WHERE schema_name = DATABASE()"
 _DOES_NOTHING: Final = "AFTER DELETE ON {} FOR EACH ROW BEGIN END"
-_FROM_TRIGGERS: Final = "FROM information_schema.triggers WHERE trigger_schema = DATABASE()"
+# With trigger_schema instead, MariaDB and MySQL 5.7 would open the trigger files of every database on the server.
+_FROM_TRIGGERS: Final = "FROM information_schema.triggers WHERE event_object_schema = DATABASE()"
 
 
 class MysqlTriggers(Triggers):
@@ -146,20 +147,27 @@ class MysqlTriggers(Triggers):
             else "/*!80000 IF(@@activate_all_roles_on_login, NULL, CURRENT_ROLE()), */ NULL"
         )
         active = self._query(f"SELECT {role}")[0][0]
-        if active is None:
+        if active in (None, "NONE"):
             yield
             return
 
-        activate_again = f"SET ROLE {self._quote(active) if is_mariadb else active}"
-        run_statement(self.connection, "SET ROLE NONE" if is_mariadb else "SET ROLE DEFAULT")
+        active = self._quote(active) if is_mariadb else active
         try:
+            self._set_role("NONE" if is_mariadb else "DEFAULT")
             if is_mariadb and not self._query(_SELECT_OWN_DATABASE):  # The user itself has no privilege in it.
-                run_statement(self.connection, activate_again)
+                self._set_role(active)
                 self._definer = "CURRENT_ROLE()"
             yield
         finally:
             if not self.connection.invalidated:
-                run_statement(self.connection, activate_again)
+                self._set_role(active)
+
+    def _set_role(self, role: str) -> None:
+        """After SET ROLE, MySQL 8.0 ignores the privileges on the current database until it is selected again."""
+        run_statement(self.connection, f"SET ROLE {role}")
+        if self._query(_SELECT_OWN_DATABASE):
+            ((database,),) = self._query("SELECT DATABASE()")
+            run_statement(self.connection, f"USE {self._quote(database)}")
 
     def create(self, publication: str, trigger: Trigger) -> None:
         if not self.find_missing([trigger]) and not self.find_outdated([trigger]):

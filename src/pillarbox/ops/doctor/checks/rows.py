@@ -64,7 +64,7 @@ def _check_definers(connection: Connection) -> list[Evidence]:
     """A trigger runs as its definer. If that user is dropped, each write to the table fails."""
     sql = """
         SELECT DISTINCT definer, trigger_schema, definer = CURRENT_USER() FROM information_schema.triggers
-        WHERE trigger_schema = DATABASE() AND LOCATE(?, trigger_name) = 1
+        WHERE event_object_schema = DATABASE() AND LOCATE(?, trigger_name) = 1
     """
     evidence = []
     for definer, database, is_current in execute(connection, sql, name_prefix(naming_of(connection))).all():
