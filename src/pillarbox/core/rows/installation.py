@@ -61,7 +61,8 @@ def remove_publication(begin: Begin, naming: Naming, name: str) -> int | None:
         if tables.is_registered() and triggers_on(connection, naming).may_hide(name, tables.read_trigger_state()):
             raise TriggersMissingError(
                 f"{name} may have triggers that the server hides from this user, or does not let it drop.",
-                fix="Run the same command as a user who can create triggers, such as the one who migrates.",
+                fix="Run the same command as a user who can create triggers. That takes the TRIGGER privilege, and with"
+                " binary logging also SUPER or log_bin_trust_function_creators = 1.",
             )
 
     count = _Installer(begin, naming).drop_others(name, keep=())
