@@ -5,7 +5,10 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
 
+import dramatiq
 import pytest
+from dramatiq.brokers.rabbitmq import RabbitmqBroker
+from dramatiq.brokers.redis import RedisBroker
 from sqlalchemy import MetaData, NullPool, create_engine, make_url
 
 from pillarbox import Consumer, Received, install, relay_for
@@ -13,6 +16,8 @@ from pillarbox.core.consumer.threads import heartbeat
 from pillarbox.core.inbox.sql import heartbeats
 from pillarbox.db.sql.home import record_home
 from pillarbox.errors import BrokerMismatchError, PillarboxError
+from pillarbox.frameworks.celery import delay
+from pillarbox.frameworks.dramatiq import configure, send
 from pillarbox_lab.proxy import FaultProxy
 from services.access import fresh_database, unique
 from services.own_postgres import own_postgres
@@ -20,9 +25,11 @@ from services.waiting import wait_until
 from tests.support.cli.processes import Inline
 from tests.support.cli.shop import Shop
 from tests.support.databases.migrations import on_databases
+from tests.support.frameworks.celery_tasks import create_app
 from tests.support.frameworks.django_example import Project
 from tests.support.servers.failover import postgres_failover, run_sql
-from tests.support.servers.nats_server import Streams
+from tests.support.servers.nats_server import Streams, own_nats
+from tests.support.servers.redis_server import own_redis
 
 Copy = Callable[[str], str]
 
@@ -197,14 +204,12 @@ def topic(request: pytest.FixtureRequest, broker_name: str, broker_url: str) -> 
 
 
 def respell(broker_url: str) -> str:
-    """Return another URL of the same broker. Redis has no name, so there only the spelling of the address differs."""
-    if broker_url.startswith("redis"):
-        return f"{broker_url}/0"
+    """Return a URL of the same broker with other addresses."""
     return re.sub(r"127\.0\.0\.1(:\d+)", r"localhost\1,localhost:1", broker_url)
 
 
 @pytest.mark.matrix("each_case")
-@pytest.mark.parametrize("broker_name", ["kafka", "rabbitmq", "nats", "redis"], indirect=True)
+@pytest.mark.parametrize("broker_name", ["kafka", "rabbitmq", "nats"], indirect=True)
 def test_a_copied_inbox_recognizes_productions_broker_under_another_url(
     postgres_url: str, broker_url: str, topic: str, copy: Copy, inline: Inline
 ) -> None:
@@ -219,6 +224,95 @@ def test_a_copied_inbox_recognizes_productions_broker_under_another_url(
     mailer = create_mailer(staging, respell(broker_url), [], topic)
     with pytest.raises(BrokerMismatchError, match="the original uses the same broker"), mailer.start(60):
         pass
+
+
+def to_other_address(url: str) -> str:
+    return url.replace("127.0.0.1", "localhost")
+
+
+@pytest.fixture
+def unnamed_brokers(request: pytest.FixtureRequest, kind: str) -> Iterator[list[str]]:
+    """The URLs of two brokers without a cluster name, which have the source "orders". Only NATS needs two servers."""
+    with ExitStack() as stack:
+        if kind == "nats":
+            urls = [stack.enter_context(own_nats('server_name: ""')).url for _ in range(2)]
+            for url in urls:
+                stack.enter_context(closing(Streams(url))).make("orders")
+        elif kind == "redis":
+            server = stack.enter_context(own_redis()).url
+            urls = [f"{server}/1", f"{server}/2"]
+        else:
+            databases = [stack.enter_context(fresh_database(request.getfixturevalue(f"{kind}_url"))) for _ in range(2)]
+            urls = [f"database+{Shop.create(url, 'database').database}" for url in databases]
+        yield urls
+
+
+@pytest.mark.matrix("each_case")
+@pytest.mark.parametrize("kind", ["redis", "nats", "postgres", "mysql"])
+@pytest.mark.parametrize("role", ["relay", "consumer"])
+def test_staging_recognizes_an_unnamed_broker_at_another_address(
+    postgres_url: str, unnamed_brokers: list[str], role: str, copy: Copy, inline: Inline
+) -> None:
+    def use(database: str, broker: str) -> None:
+        if role == "relay":
+            Shop(database, broker).add_events(1)
+            publish(Shop(database, broker))
+        else:
+            with create_mailer(database, broker, []).start(60):
+                pass
+
+    productions, own = unnamed_brokers
+    install(postgres_url)
+    use(postgres_url, productions)
+    assert inline.run("accept-database", "--database", postgres_url, "--reason", "failover").code == 0
+    staging = copy(postgres_url)
+    discard_unfinished(inline, staging)
+
+    with pytest.raises(BrokerMismatchError, match="the same broker: the instance"):
+        use(staging, to_other_address(productions))
+    assert run_sql(staging, "SELECT COUNT(*) FROM pillarbox_ready") == [role == "relay"]
+
+    use(staging, own)
+    assert run_sql(staging, "SELECT COUNT(*) FROM pillarbox_ready") == [0]
+
+
+def test_staging_does_not_take_productions_outbox_as_its_broker(postgres_url: str, copy: Copy, inline: Inline) -> None:
+    prepare_production(postgres_url, [])
+    staging = copy(postgres_url)
+    discard_unfinished(inline, staging)
+
+    mailer = create_mailer(staging, f"database+{postgres_url}", [])
+    with pytest.raises(BrokerMismatchError, match="the original uses the same broker"), mailer.start(60):
+        pass
+
+
+@pytest.mark.matrix("each_case")
+@pytest.mark.parametrize("broker_name", ["redis", "rabbitmq"], indirect=True)
+@pytest.mark.parametrize("library", ["celery", "dramatiq"])
+def test_staging_recognizes_productions_task_broker_at_another_address(
+    postgres_url: str, broker_url: str, library: str, copy: Copy, inline: Inline
+) -> None:
+    queue = unique("mail")
+
+    def send_task(database: str, url: str) -> None:
+        with create_engine(database, poolclass=NullPool).begin() as connection:
+            if library == "celery":
+                app = create_app(url, pillarbox_durable=False)
+                delay(connection, app.signature("bill", queue=queue))
+            else:
+                app = RabbitmqBroker(url=url, confirm_delivery=True) if "amqp" in url else RedisBroker(url=url)
+                configure(app)
+                send(connection, dramatiq.actor(lambda: None, actor_name="bill", queue_name=queue, broker=app))
+        relay_for(database, tasks=[app]).run(until_empty=True)
+
+    install(postgres_url)
+    send_task(postgres_url, broker_url)
+    staging = copy(postgres_url)
+    discard_unfinished(inline, staging)
+
+    with pytest.raises(BrokerMismatchError, match="the same broker: the instance"):
+        send_task(staging, to_other_address(broker_url))
+    assert run_sql(staging, "SELECT COUNT(*) FROM pillarbox_ready") == [1]
 
 
 def test_a_staging_relay_recognizes_a_node_of_productions_unnamed_rabbitmq_cluster(
@@ -240,12 +334,12 @@ def test_a_staging_relay_recognizes_a_node_of_productions_unnamed_rabbitmq_clust
 def test_a_running_consumer_keeps_its_broker_in_the_record(
     postgres_url: str, redis_url: str, copy: Copy, inline: Inline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`accept-database` empties the record, and a broker's failover can change its name, without a new start."""
+    """A broker's failover can change its name without a new start."""
     monkeypatch.setattr(heartbeat, "_HOME_SECONDS", 0.0)
     install(postgres_url, ["inbox"])
     topic = unique("orders")
     with create_mailer(postgres_url, redis_url, [], topic).start(60):
-        assert inline.run("accept-database", "--database", postgres_url, "--reason", "failover").code == 0
+        run_sql(postgres_url, "UPDATE pillarbox_inbox_pruning SET home = '{}'")
         wait_until(lambda: "redis" in run_sql(postgres_url, "SELECT MAX(home) FROM pillarbox_inbox_pruning")[0])
     staging = copy(postgres_url)
     discard_unfinished(inline, staging)

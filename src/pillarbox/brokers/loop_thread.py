@@ -196,8 +196,8 @@ class ThreadedPublisher(Publisher, Generic[S]):
         if session is not None:
             session.stop()
 
-    def _on_connected(self, cluster_name: str, version: str) -> None:
-        self._identity = self._identity._replace(cluster_id=cluster_name, version=version)
+    def _on_connected(self, cluster_name: str, version: str, instance_id: str = "") -> None:
+        self._identity = self._identity._replace(cluster_id=cluster_name, version=version, instance_id=instance_id)
 
     def _ensure_session(self) -> S:
         check_not_forked(self._pid, f"The publisher for {self._broker}")

@@ -9,6 +9,7 @@ from sqlalchemy import URL, NullPool, create_engine, make_url
 from pillarbox import install
 from pillarbox.brokers.publishing import BrokerIdentity
 from pillarbox.brokers.resolved import ResolvedBroker
+from pillarbox.core.consumer.startup.copies import list_broker_names
 from pillarbox.core.relay.sql.broker_registry import BrokerGuard, list_names, read_task_brokers
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import create_own_engine
@@ -169,11 +170,28 @@ def test_outdated_tables_must_be_migrated_before_they_are_accepted(sqlite_url: s
         run(sqlite_url, accept_original, by="ann", reason="moved")
 
 
-def test_a_consumers_broker_is_recorded_by_each_host_without_credentials_and_options() -> None:
+def test_a_plugins_broker_is_recorded_by_each_host_without_credentials_and_options() -> None:
     broker = ResolvedBroker.of("amqp://ann:secret@First:5672,second:5672/shop?heartbeat=5")
     assert broker.list_addresses() == ["amqp://first:5672/shop", "amqp://second:5672/shop"]
-    for driver in ("postgresql", "postgresql+psycopg"):
-        assert ResolvedBroker.of(f"database+{driver}://db/shop").list_addresses() == ["database://db/shop"]
+    assert list_broker_names(broker, source=object()) == broker.list_addresses()
+
+
+@pytest.mark.parametrize(
+    ("url", "may_be_same"),
+    [
+        ("sns://eu-west-1?account=111111111111", True),
+        ("sqs://eu-west-1?account=111111111111&endpoint=https://vpce-1.sqs.eu-west-1.vpce.amazonaws.com", True),
+        ("sqs://eu-west-1?account=222222222222", False),
+        ("sqs://eu-west-2?account=111111111111", False),
+        ("sqs://eu-west-1?account=111111111111&endpoint=http://127.0.0.1:9324", False),
+    ],
+)
+def test_on_aws_the_region_and_the_account_are_the_broker(url: str, may_be_same: bool) -> None:
+    def list_names_of(broker: ResolvedBroker) -> set[str]:
+        return set(list_broker_names(broker, broker.source("mailer", ["orders"])))  # This does not connect.
+
+    original = ResolvedBroker.of("sqs://eu-west-1?account=111111111111")
+    assert bool(list_names_of(original) & list_names_of(ResolvedBroker.of(url))) == may_be_same
 
 
 @pytest.mark.parametrize(

@@ -115,7 +115,7 @@ async def _read_all(connection: Connection, stream: str, subject: str | None) ->
 class OwnNats(Nats):
     """``extra`` is appended to the configuration file, and ``jetstream`` is added to its block of that name.
 
-    ``ready`` checks whether the server is ready on a port.
+    ``ready`` checks whether the server is ready on a port. An ``extra`` of ``server_name: ""`` removes the name.
     """
 
     extra: str = ""

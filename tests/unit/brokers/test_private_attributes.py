@@ -36,4 +36,4 @@ def test_missing_nats_server_information_is_reported() -> None:
     client = private_nats.PatchedClient()
     del client._server_info
     with pytest.raises(IncompatibleDependencyError, match="wrong broker"):
-        client.name_and_version()
+        client.describe_server()

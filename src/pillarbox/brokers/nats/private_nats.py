@@ -37,8 +37,8 @@ class PatchedClient(Client):
         self.ended = asyncio.Event()  # set as soon as the connection is closed or lost
 
     @private_api("nats-py", "detect a wrong broker")
-    def name_and_version(self) -> tuple[str, str]:
-        """Return the configured name of the cluster or server (empty if there is none) and the server's version.
+    def describe_server(self) -> tuple[str, str, str]:
+        """Return the configured name of the cluster or server (empty if there is none), the version and the ID.
 
         Guarantee: a relay that is connected to the wrong broker is detected.
         """
@@ -47,9 +47,8 @@ class PatchedClient(Client):
         name = cluster_name or info.get("server_name", "")
 
         # An unnamed server reports its server ID as its name, and that ID changes with every restart.
-        if name == info.get("server_id"):
-            name = ""
-        return name, info.get("version", "")
+        server_id = info.get("server_id", "")
+        return "" if name == server_id else name, info.get("version", ""), server_id
 
     def abort(self) -> None:
         """Close the socket immediately. Guarantee: buffered messages are not sent after those of a new connection."""

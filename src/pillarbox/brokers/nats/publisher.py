@@ -65,10 +65,10 @@ class InFlightMessage(NamedTuple):
 class PublisherSession:
     """Owns the connection, reconnects on demand, and sends batches. Private methods run on the event loop's thread.
 
-    Unconfirmed messages fail after ``timeout`` seconds. ``on_connected`` receives the cluster's name and version.
+    Unconfirmed messages fail after ``timeout`` seconds. ``on_connected`` receives the result of `describe_server`.
     """
 
-    def __init__(self, url: NatsUrl, *, timeout: float, on_connected: Callable[[str, str], None]) -> None:
+    def __init__(self, url: NatsUrl, *, timeout: float, on_connected: Callable[[str, str, str], None]) -> None:
         self._loop = LoopThread("pillarbox-nats")
         self._on_connected = on_connected
         self._url = url
@@ -374,7 +374,7 @@ class PublisherSession:
                 seconds=self._connect_seconds,
                 on_violation=self._on_violation,
             )
-            self._on_connected(*connection.name_and_version())
+            self._on_connected(*connection.describe_server())
 
             self._reply_prefix = f"{connection.new_inbox()}."
             await connection.subscribe(f"{self._reply_prefix}*", cb=self._on_response)

@@ -54,8 +54,8 @@ class NatsUrl(NamedTuple):
     def __repr__(self) -> str:
         return f"<NatsUrl {self.redacted}>"
 
-    def identify(self, cluster_name: str = "", version: str = "") -> BrokerIdentity:
-        return BrokerIdentity("nats", format_addresses(self.hosts), cluster_id=cluster_name, version=version)
+    def identify(self, cluster_name: str = "", version: str = "", server_id: str = "") -> BrokerIdentity:
+        return BrokerIdentity("nats", format_addresses(self.hosts), "", cluster_name, version, server_id)
 
     @property
     def password(self) -> str | None:

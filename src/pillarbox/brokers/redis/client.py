@@ -14,7 +14,7 @@ import redis
 
 from pillarbox.brokers import credentials
 from pillarbox.brokers import url as urls
-from pillarbox.brokers.publishing import BrokerIdentity
+from pillarbox.brokers.publishing import BrokerIdentity, on_server
 from pillarbox.errors import (
     AccessDeniedError,
     BrokerError,
@@ -115,6 +115,7 @@ class RedisClient:
 
     def __init__(self, url: str, timeout: float) -> None:
         self.url = RedisUrl(url)
+        self.identity = self.url.identify()
         self.name = f"Redis at {self.url.parts.redacted}"
         self.timeout = timeout
         self.refused_commands: set[str] = set()  # optional commands that this connection cannot use
@@ -147,8 +148,10 @@ class RedisClient:
             if self._connection is None:
                 # This timeout limits each step of connecting and sending. `_exchange` limits the wait for the replies.
                 self._connection = self.url.create_connection(self.timeout / 2)
-                (info,) = self.require_success(_exchange(self._connection, [("INFO", "server")], deadline))
-                self._require_supported_server(parse_info(info))
+                (reply,) = self.require_success(_exchange(self._connection, [("INFO", "server")], deadline))
+                info = parse_info(reply)
+                self._require_supported_server(info)
+                self.identity = on_server(self.identity, info.get("run_id"))
 
             return _exchange(self._connection, commands, deadline)
 

@@ -50,7 +50,7 @@ class RedisPublisher(Publisher):
         self._pid = os.getpid()
 
     def identity(self) -> BrokerIdentity:
-        return self._client.url.identify()
+        return self._client.identity
 
     def open(self) -> None:
         """Connect. Raise BrokerMisconfiguredError (PB-170) if the server's settings can lose events."""

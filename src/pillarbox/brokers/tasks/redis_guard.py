@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from pillarbox.brokers.durability import require_no_risks
-from pillarbox.brokers.publishing import Outcome
+from pillarbox.brokers.publishing import Outcome, on_server
 from pillarbox.brokers.tasks.publisher import Send, TaskApplication
 from pillarbox.events.message import Message
 
@@ -16,19 +16,23 @@ _REDIS_CHECK_SECONDS: Final = 10.0
 
 
 def guard_redis(application: TaskApplication, client: Any, send: Send, how_to_accept: str) -> Send:
-    """Check that Redis is durable, and return a ``send`` that repeats the check. Both raise NotDurableError."""
+    """Identify the server, check that it is durable, and return a ``send`` that repeats the check.
+
+    Both raise NotDurableError.
+    """
     # That module needs redis-py, which applications with other brokers do not have.
     from pillarbox.brokers.redis.durability import find_task_broker_problems, read_task_broker_settings
 
-    if application.accepts_loss:
-        return send
-
     def check() -> float:
-        risks = find_task_broker_problems(read_task_broker_settings(client))
+        settings = read_task_broker_settings(client)
+        application.identity = on_server(application.identity, settings.info.get("run_id"))
+        risks = () if application.accepts_loss else find_task_broker_problems(settings)
         require_no_risks(str(application.identity), risks, f"To accept that sent tasks can be lost, {how_to_accept}.")
         return time.monotonic()
 
     checked_at = check()
+    if application.accepts_loss:
+        return send
 
     def check_and_send(messages: Sequence[Message]) -> list[Outcome]:
         nonlocal checked_at

@@ -70,7 +70,7 @@ def refuse_copy(connection: Connection, part: Part) -> None:
 
 
 def record_home(connection: Connection, part: Part, brokers: Collection[str] = ()) -> str:
-    """Like `describe_copy`. If the database is no copy, record what is new."""
+    """Like `describe_copy`. If the database is not a copy, record what is new."""
     home = read_home(connection, part)
     here = _locate(connection)
     if description := _compare(connection, part, home, here):
@@ -96,13 +96,21 @@ def refuse_brokers(home: Home, brokers: Collection[str]) -> None:
         )
 
 
-def move_home(connection: Connection, part: Part, refused_brokers: Collection[str] = ()) -> None:
+def move_home(
+    connection: Connection, part: Part, refused_brokers: Collection[str] = (), brokers: tuple[str, ...] = ()
+) -> None:
     """Accept this database, and forget the original's addresses."""
-    _write_home(connection, part, replace(_locate(connection), refused_brokers=tuple(sorted(refused_brokers))))
+    moved = replace(_locate(connection), brokers=brokers, refused_brokers=tuple(sorted(refused_brokers)))
+    _write_home(connection, part, moved)
 
 
 def forget_home(connection: Connection, part: Part) -> None:
     _write_home(connection, part, Home())
+
+
+def identify_database(connection: Connection) -> str:
+    """Return the value that `Home.identity` would have in this database."""
+    return _locate(connection).identity
 
 
 def read_home(connection: Connection, part: Part) -> Home:

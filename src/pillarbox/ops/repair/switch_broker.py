@@ -74,7 +74,7 @@ def _record(
     events = None
     if event_broker is not None:
         old = broker_registry.switch_broker(connection, event_broker, by=by, reason=reason)
-        events = Switch(broker_registry.without_node_name(event_broker), old)
+        events = Switch(broker_registry.to_recorded(event_broker), old)
 
     if not task_brokers:
         return events, {}

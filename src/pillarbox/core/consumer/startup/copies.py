@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import closing, suppress
 from functools import partial
 
@@ -20,27 +21,29 @@ def refuse_copy(broker: ResolvedBroker, connections: SharedConnections) -> None:
     if not dialect_of(connections.engine).has_server:
         return
 
-    addresses = broker.list_addresses()
-    if description := connections.run_sql(partial(record_home, part="inbox", brokers=addresses), writes=True):
+    if description := connections.run_sql(partial(record_home, part="inbox"), writes=True):
         raise CopiedDatabaseError(description)
 
     home = connections.run_sql(partial(read_home, part="inbox"), writes=False)
+    addresses = broker.list_addresses()
     refuse_brokers(home, addresses)
 
     # Another address may lead to the same broker. A source would subscribe before it knows that, so ask a publisher.
     if home.refused_brokers and addresses and broker.adapter.publisher:
         with closing(broker.for_consumer({}).publisher(timeout=20)) as publisher:
+            refuse_brokers(home, list_names([publisher.identity()]))
             with suppress(NotDurableError):  # That concerns only those who publish.
                 publisher.open()
             refuse_brokers(home, list_names([publisher.identity()]))
 
 
-def record_broker(source: Source, connections: SharedConnections) -> None:
-    """Record what an open source knows about its broker, so that a copy of this database recognizes that broker."""
-    names = sorted(list_broker_names(source))
+def record_broker(names: Collection[str], connections: SharedConnections) -> None:
+    """Record the result of `list_broker_names`, so that a copy of this database recognizes that broker."""
     if names and dialect_of(connections.engine).has_server:
-        connections.run_sql(partial(record_home, part="inbox", brokers=names), writes=True)
+        connections.run_sql(partial(record_home, part="inbox", brokers=sorted(names)), writes=True)
 
 
-def list_broker_names(source: Source) -> set[str]:
-    return list_names([getattr(source, "broker_identity", None)])
+def list_broker_names(broker: ResolvedBroker, source: Source) -> Collection[str]:
+    """Return what an open source knows about its broker. A plug-in's broker is known only by its URL."""
+    identity = getattr(source, "broker_identity", None)
+    return list_names([identity]) if identity else broker.list_addresses()

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from sqlalchemy import Connection
 
-from pillarbox.core.relay.sql.broker_registry import forget_brokers
+from pillarbox.brokers.database.connection import SCHEME
+from pillarbox.brokers.publishing import BrokerIdentity
+from pillarbox.core.relay.sql.broker_registry import forget_brokers, list_names
 from pillarbox.db.inspection import has_table, is_inbox_only
 from pillarbox.db.migrations.revision import refuse_outdated_tables
 from pillarbox.db.migrations.scripts import Part
@@ -15,7 +17,7 @@ from pillarbox.db.sql import audit_log, home
 def accept_original(connection: Connection, *, by: str, reason: str) -> None:
     """Let relays and consumers continue the unfinished work in this database, with the same brokers."""
     for part in list_parts(connection):
-        home.move_home(connection, part)
+        home.move_home(connection, part, brokers=home.read_home(connection, part).brokers)
 
     entry = audit_log.OpenAuditEntry("accept-database", "", by, reason)
     entry.insert(connection, audit_log.choose_table(connection))
@@ -27,7 +29,8 @@ def accept_test_copy(connection: Connection) -> None:
     refused: set[str] = set()
     for part in copied:
         original = home.read_home(connection, part)
-        refused.update(original.refused_brokers, original.brokers)
+        as_broker = BrokerIdentity(SCHEME, instance_id=original.identity)
+        refused.update(original.refused_brokers, original.brokers, list_names([as_broker]))
     if "outbox" in copied:
         refused.update(forget_brokers(connection))
 
