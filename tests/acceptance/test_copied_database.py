@@ -7,6 +7,7 @@ from pathlib import Path
 
 import dramatiq
 import pytest
+from celery import Celery
 from dramatiq.brokers.rabbitmq import RabbitmqBroker
 from dramatiq.brokers.redis import RedisBroker
 from sqlalchemy import MetaData, NullPool, create_engine, make_url
@@ -18,6 +19,8 @@ from pillarbox.db.sql.home import record_home
 from pillarbox.errors import BrokerMismatchError, PillarboxError
 from pillarbox.frameworks.celery import delay
 from pillarbox.frameworks.dramatiq import configure, send
+from pillarbox.ops.repair.switch_broker import switch_brokers
+from pillarbox.support.config import Config
 from pillarbox_lab.proxy import FaultProxy
 from services.access import fresh_database, unique
 from services.own_postgres import own_postgres
@@ -29,7 +32,7 @@ from tests.support.frameworks.celery_tasks import create_app
 from tests.support.frameworks.django_example import Project
 from tests.support.servers.failover import postgres_failover, run_sql
 from tests.support.servers.nats_server import Streams, own_nats
-from tests.support.servers.redis_server import own_redis
+from tests.support.servers.redis_server import own_redis, own_sentinel
 
 Copy = Callable[[str], str]
 
@@ -232,15 +235,21 @@ def to_other_address(url: str) -> str:
 
 @pytest.fixture
 def unnamed_brokers(request: pytest.FixtureRequest, kind: str) -> Iterator[list[str]]:
-    """The URLs of two brokers without a cluster name, which have the source "orders". Only NATS needs two servers."""
+    """The URLs of two brokers without a cluster name, which have the source "orders"."""
     with ExitStack() as stack:
         if kind == "nats":
             urls = [stack.enter_context(own_nats('server_name: ""')).url for _ in range(2)]
             for url in urls:
                 stack.enter_context(closing(Streams(url))).make("orders")
         elif kind == "redis":
+            urls = [stack.enter_context(own_redis()).url for _ in range(2)]
+        elif kind == "redis-databases":
             server = stack.enter_context(own_redis()).url
             urls = [f"{server}/1", f"{server}/2"]
+        elif kind == "table-prefixes":
+            database = stack.enter_context(fresh_database(request.getfixturevalue("postgres_url")))
+            shops = [Shop.create(database, "database", prefix) for prefix in ("production_", "staging_")]
+            urls = [f"database+{database}?table_prefix={shop.table_prefix}" for shop in shops]
         else:
             databases = [stack.enter_context(fresh_database(request.getfixturevalue(f"{kind}_url"))) for _ in range(2)]
             urls = [f"database+{Shop.create(url, 'database').database}" for url in databases]
@@ -248,7 +257,7 @@ def unnamed_brokers(request: pytest.FixtureRequest, kind: str) -> Iterator[list[
 
 
 @pytest.mark.matrix("each_case")
-@pytest.mark.parametrize("kind", ["redis", "nats", "postgres", "mysql"])
+@pytest.mark.parametrize("kind", ["redis", "redis-databases", "nats", "postgres", "mysql", "table-prefixes"])
 @pytest.mark.parametrize("role", ["relay", "consumer"])
 def test_staging_recognizes_an_unnamed_broker_at_another_address(
     postgres_url: str, unnamed_brokers: list[str], role: str, copy: Copy, inline: Inline
@@ -286,33 +295,65 @@ def test_staging_does_not_take_productions_outbox_as_its_broker(postgres_url: st
         pass
 
 
+def send_task(database: str, app: Celery | dramatiq.Broker) -> None:
+    with create_engine(database, poolclass=NullPool).begin() as connection:
+        if isinstance(app, Celery):
+            delay(connection, app.signature("bill"))
+        else:
+            send(connection, app.get_actor("bill"))
+    relay_for(database, tasks=[app]).run(until_empty=True)
+
+
+def create_task_app(library: str, url: str) -> Celery | dramatiq.Broker:
+    if library == "celery":
+        return create_app(url)
+
+    broker = RabbitmqBroker(url=url, confirm_delivery=True) if url.startswith("amqp") else RedisBroker(url=url)
+    configure(broker)
+    dramatiq.actor(lambda: None, actor_name="bill", broker=broker)
+    return broker
+
+
 @pytest.mark.matrix("each_case")
-@pytest.mark.parametrize("broker_name", ["redis", "rabbitmq"], indirect=True)
+@pytest.mark.parametrize("kind", ["redis", "rabbitmq"])
 @pytest.mark.parametrize("library", ["celery", "dramatiq"])
 def test_staging_recognizes_productions_task_broker_at_another_address(
-    postgres_url: str, broker_url: str, library: str, copy: Copy, inline: Inline
+    request: pytest.FixtureRequest, postgres_url: str, kind: str, library: str, copy: Copy, inline: Inline
 ) -> None:
-    queue = unique("mail")
-
-    def send_task(database: str, url: str) -> None:
-        with create_engine(database, poolclass=NullPool).begin() as connection:
-            if library == "celery":
-                app = create_app(url, pillarbox_durable=False)
-                delay(connection, app.signature("bill", queue=queue))
-            else:
-                app = RabbitmqBroker(url=url, confirm_delivery=True) if "amqp" in url else RedisBroker(url=url)
-                configure(app)
-                send(connection, dramatiq.actor(lambda: None, actor_name="bill", queue_name=queue, broker=app))
-        relay_for(database, tasks=[app]).run(until_empty=True)
-
+    if kind == "redis":
+        productions, own = request.getfixturevalue("unnamed_brokers")
+    else:
+        productions, own = map(request.getfixturevalue, ("rabbitmq_url", "rabbitmq4_url"))
     install(postgres_url)
-    send_task(postgres_url, broker_url)
+    send_task(postgres_url, create_task_app(library, productions))
     staging = copy(postgres_url)
     discard_unfinished(inline, staging)
 
+    alias = create_task_app(library, to_other_address(productions))
     with pytest.raises(BrokerMismatchError, match="the same broker: the instance"):
-        send_task(staging, to_other_address(broker_url))
+        send_task(staging, alias)
     assert run_sql(staging, "SELECT COUNT(*) FROM pillarbox_ready") == [1]
+
+    send_task(staging, create_task_app(library, own))
+    assert run_sql(staging, "SELECT COUNT(*) FROM pillarbox_ready") == [0]
+    with pytest.raises(BrokerMismatchError, match="the same broker: the instance"):
+        switch_brokers(Config(database=staging, tasks=[alias]), by="ann", reason="staging")
+
+
+@pytest.mark.usefixtures("redis_url")
+def test_staging_recognizes_the_redis_that_production_finds_through_sentinel(
+    postgres_url: str, copy: Copy, inline: Inline
+) -> None:
+    install(postgres_url)
+    with own_redis() as redis, own_sentinel(redis) as sentinel:
+        url = sentinel.url.replace("redis:", "sentinel:")
+        send_task(postgres_url, create_app(url, broker_transport_options={"master_name": "shop"}))
+        staging = copy(postgres_url)
+        discard_unfinished(inline, staging)
+
+        with pytest.raises(BrokerMismatchError, match="the same broker: the instance"):
+            send_task(staging, create_app(redis.url))
+        assert redis.client.llen("celery") == 1
 
 
 def test_a_staging_relay_recognizes_a_node_of_productions_unnamed_rabbitmq_cluster(

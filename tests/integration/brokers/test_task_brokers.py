@@ -14,6 +14,7 @@ from sqlalchemy import make_url
 
 from pillarbox import Topic
 from pillarbox.brokers import BrokerIdentity, Confirmed, Message, Outcome, Rejected
+from pillarbox.brokers.tasks import redis_guard
 from pillarbox.brokers.tasks.discovery import load_applications
 from pillarbox.brokers.tasks.publisher import TaskPublisher
 from pillarbox.core.relay.sql.broker_registry import is_same_task_broker
@@ -53,6 +54,35 @@ def publish(app: object, task: Message) -> Outcome:
 def assert_rejected(outcome: Outcome, scope: str) -> None:
     assert isinstance(outcome, Rejected)
     assert outcome.scope == scope
+
+
+# The server's ID
+
+
+def test_a_restarted_redis_is_identified_again_even_if_it_may_lose_tasks(
+    redis: OwnRedis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(redis_guard, "_REDIS_CHECK_SECONDS", 0.0)
+    broker = RedisBroker(url=redis.url)
+    configure(broker, durable=False)
+    with open_publisher(broker) as publisher:
+        publisher.open()
+        redis.kill()
+        redis.start()
+        assert publisher.publish([dramatiq_task()]) == [Confirmed()]
+        assert redis.client.info()["run_id"] in publisher.identity().instance_id
+
+
+def test_a_redis_that_may_lose_tasks_is_asked_only_once_if_it_hides_its_id(
+    redis: OwnRedis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(redis_guard, "_REDIS_CHECK_SECONDS", 0.0)
+    redis.client.execute_command("ACL SETUSER relay on >secret ~* &* +@all -@dangerous")
+    app = create_app(redis.url.replace("//", "//relay:secret@"), pillarbox_durable=False)
+    with app, open_publisher(app) as publisher:
+        assert [publisher.publish([create_task(app)]) for _ in range(2)] == [[Confirmed()]] * 2
+        assert publisher.identity().instance_id == ""
+    assert [(entry["object"], entry["count"]) for entry in redis.client.acl_log()] == [("info", 1)]
 
 
 # Celery

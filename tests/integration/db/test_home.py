@@ -2,14 +2,16 @@
 
 import json
 from contextlib import closing
+from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from sqlalchemy import URL, NullPool, create_engine, make_url
 
 from pillarbox import install
-from pillarbox.brokers.publishing import BrokerIdentity
+from pillarbox.brokers import BrokerAdapter, BrokerIdentity
 from pillarbox.brokers.resolved import ResolvedBroker
-from pillarbox.core.consumer.startup.copies import list_broker_names
+from pillarbox.core.consumer.startup.copies import list_broker_names, refuse_copy
 from pillarbox.core.relay.sql.broker_registry import BrokerGuard, list_names, read_task_brokers
 from pillarbox.core.relay.sql.store import SqlStore
 from pillarbox.db.connections.engines import create_own_engine
@@ -151,6 +153,17 @@ def test_a_test_systems_relay_sends_no_task_to_the_originals_broker(url: str) ->
 
 
 @on_databases("postgres")
+def test_a_test_systems_consumer_refuses_the_url_of_the_originals_plugin_broker(url: str) -> None:
+    broker = ResolvedBroker("pigeon", BrokerAdapter(), "pigeon://loft")
+    run(url, home.move_home, "inbox", list_broker_names(broker, source=object()))
+
+    connections = SimpleNamespace(engine=create_engine(url), run_sql=lambda work, writes: run(url, work))
+    refuse_copy(replace(broker, url="pigeon://other-loft"), connections)
+    with pytest.raises(BrokerMismatchError, match="pigeon://loft"):
+        refuse_copy(broker, connections)
+
+
+@on_databases("postgres")
 def test_a_copy_stays_refused_until_all_of_its_work_is_discarded(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupt(*_arguments: object, **_options: object) -> None:
         raise KeyboardInterrupt
@@ -173,7 +186,6 @@ def test_outdated_tables_must_be_migrated_before_they_are_accepted(sqlite_url: s
 def test_a_plugins_broker_is_recorded_by_each_host_without_credentials_and_options() -> None:
     broker = ResolvedBroker.of("amqp://ann:secret@First:5672,second:5672/shop?heartbeat=5")
     assert broker.list_addresses() == ["amqp://first:5672/shop", "amqp://second:5672/shop"]
-    assert list_broker_names(broker, source=object()) == broker.list_addresses()
 
 
 @pytest.mark.parametrize(

@@ -66,7 +66,7 @@ class RedisUrl:
             credentials.refuse_tls_options(parts, fix="Begin the URL with rediss://.")
 
     def identify(self) -> BrokerIdentity:
-        """Identify the server by its address, because Redis has no ID that survives a restart."""
+        """Describe the server by its address. Redis has no cluster ID, because its ID changes with each restart."""
         return BrokerIdentity("redis", urls.format_addresses(self.parts.hosts), namespace=f"database {self.database}")
 
     def create_connection(self, timeout: float) -> redis.Connection:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Sequence
 from typing import Any, Final
@@ -21,18 +22,19 @@ def guard_redis(application: TaskApplication, client: Any, send: Send, how_to_ac
     Both raise NotDurableError.
     """
     # That module needs redis-py, which applications with other brokers do not have.
-    from pillarbox.brokers.redis.durability import find_task_broker_problems, read_task_broker_settings
+    from pillarbox.brokers.redis.durability import find_task_broker_problems, read_run_id, read_task_broker_settings
 
     def check() -> float:
-        settings = read_task_broker_settings(client)
-        application.identity = on_server(application.identity, settings.info.get("run_id"))
-        risks = () if application.accepts_loss else find_task_broker_problems(settings)
+        run_id = read_run_id(client)  # The client reconnects by itself, also to a restarted server.
+        application.identity = on_server(application.identity, run_id)
+        if application.accepts_loss:
+            return time.monotonic() if run_id else math.inf  # Do not repeat a command that the server denies.
+
+        risks = find_task_broker_problems(read_task_broker_settings(client))
         require_no_risks(str(application.identity), risks, f"To accept that sent tasks can be lost, {how_to_accept}.")
         return time.monotonic()
 
     checked_at = check()
-    if application.accepts_loss:
-        return send
 
     def check_and_send(messages: Sequence[Message]) -> list[Outcome]:
         nonlocal checked_at

@@ -26,7 +26,11 @@ class Switch(NamedTuple):
     previous: BrokerIdentity | None
 
     def as_dict(self) -> dict[str, Any]:
-        return {"broker": self.broker._asdict(), "previous": self.previous._asdict() if self.previous else None}
+        return {"broker": _to_dict(self.broker), "previous": _to_dict(self.previous) if self.previous else None}
+
+
+def _to_dict(broker: BrokerIdentity) -> dict[str, Any]:
+    return {name: value for name, value in broker._asdict().items() if name != "instance_id"}  # It is not recorded.
 
 
 def switch_brokers(config: Config, *, by: str, reason: str) -> tuple[Switch | None, dict[str, Switch]]:

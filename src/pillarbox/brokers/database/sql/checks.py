@@ -17,9 +17,9 @@ def require_tables(connection: Connection) -> None:
 
 
 def read_schema_name(connection: Connection) -> str:
-    """Return the PostgreSQL schema that has the broker's tables."""
+    """Return the PostgreSQL schema that has the broker's tables, or an empty string if they are missing."""
     sql = """
-        SELECT n.nspname
+        SELECT COALESCE(MIN(n.nspname), '')
         FROM pg_class c
         JOIN pg_namespace n ON n.oid = c.relnamespace
         WHERE c.oid = to_regclass('pillarbox_broker_partition')

@@ -31,7 +31,6 @@ def refuse_copy(broker: ResolvedBroker, connections: SharedConnections) -> None:
     # Another address may lead to the same broker. A source would subscribe before it knows that, so ask a publisher.
     if home.refused_brokers and addresses and broker.adapter.publisher:
         with closing(broker.for_consumer({}).publisher(timeout=20)) as publisher:
-            refuse_brokers(home, list_names([publisher.identity()]))
             with suppress(NotDurableError):  # That concerns only those who publish.
                 publisher.open()
             refuse_brokers(home, list_names([publisher.identity()]))

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from sqlalchemy import Connection
 
-from pillarbox.brokers.database.connection import SCHEME
-from pillarbox.brokers.publishing import BrokerIdentity
+from pillarbox.brokers.database.identity import identify_original
 from pillarbox.core.relay.sql.broker_registry import forget_brokers, list_names
 from pillarbox.db.inspection import has_table, is_inbox_only
 from pillarbox.db.migrations.revision import refuse_outdated_tables
@@ -29,10 +28,9 @@ def accept_test_copy(connection: Connection) -> None:
     refused: set[str] = set()
     for part in copied:
         original = home.read_home(connection, part)
-        as_broker = BrokerIdentity(SCHEME, instance_id=original.identity)
-        refused.update(original.refused_brokers, original.brokers, list_names([as_broker]))
-    if "outbox" in copied:
-        refused.update(forget_brokers(connection))
+        refused.update(original.refused_brokers, original.brokers)
+        if part == "outbox":
+            refused.update(forget_brokers(connection), list_names([identify_original(connection, original.identity)]))
 
     for part in copied:  # The relays and the consumers may each know names that the others do not.
         home.move_home(connection, part, refused_brokers=refused)
