@@ -285,6 +285,19 @@ def test_staging_recognizes_an_unnamed_broker_at_another_address(
     assert run_sql(staging, "SELECT COUNT(*) FROM pillarbox_ready") == [0]
 
 
+def test_stagings_first_consumer_refuses_the_broker_of_productions_relay(
+    postgres_url: str, redis_url: str, copy: Copy, inline: Inline
+) -> None:
+    production, topic = Shop.create(postgres_url, redis_url), unique("orders")
+    production.add_events(1, to=topic)
+    publish(production)
+    staging = copy(postgres_url)
+    discard_unfinished(inline, staging)
+
+    with pytest.raises(BrokerMismatchError), create_mailer(staging, redis_url, [], topic).start(60):
+        pass
+
+
 def test_staging_does_not_take_productions_outbox_as_its_broker(postgres_url: str, copy: Copy, inline: Inline) -> None:
     prepare_production(postgres_url, [])
     staging = copy(postgres_url)

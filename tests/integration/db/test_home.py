@@ -164,6 +164,18 @@ def test_a_test_systems_consumer_refuses_the_url_of_the_originals_plugin_broker(
 
 
 @on_databases("postgres")
+def test_the_parts_of_a_test_copy_share_their_refusals_even_if_one_was_accepted_earlier(url: str) -> None:
+    """With two outboxes, the command for the first one accepts the inbox."""
+    run(url, home.move_home, "inbox", ["the first outbox's broker"])
+    edit_record(url, "outbox", **ELSEWHERE, brokers=["the second outbox's broker"])
+    run(url, accept_test_copy)
+
+    for part in TABLES:
+        refused = run(url, home.read_home, part).refused_brokers
+        assert {"the first outbox's broker", "the second outbox's broker"} <= set(refused)
+
+
+@on_databases("postgres")
 def test_a_copy_stays_refused_until_all_of_its_work_is_discarded(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupt(*_arguments: object, **_options: object) -> None:
         raise KeyboardInterrupt

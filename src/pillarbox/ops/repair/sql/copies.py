@@ -24,16 +24,18 @@ def accept_original(connection: Connection, *, by: str, reason: str) -> None:
 
 def accept_test_copy(connection: Connection) -> None:
     """If the database is a copy, let relays and consumers use it with any broker except the original's."""
-    copied = [part for part in list_parts(connection) if home.describe_copy(connection, part)]
+    parts = list_parts(connection)
+    copied = [part for part in parts if home.describe_copy(connection, part)]
     refused: set[str] = set()
-    for part in copied:
+    for part in parts:
         original = home.read_home(connection, part)
-        refused.update(original.refused_brokers, original.brokers)
-        if part == "outbox":
+        refused.update(original.refused_brokers, original.brokers if part in copied else ())
+        if part == "outbox" and part in copied:
             refused.update(forget_brokers(connection), list_names([identify_original(connection, original.identity)]))
 
-    for part in copied:  # The relays and the consumers may each know names that the others do not.
-        home.move_home(connection, part, refused_brokers=refused)
+    if copied or refused:
+        for part in parts:  # Each part may know names that the other does not, or may never have run in the original.
+            home.move_home(connection, part, refused_brokers=refused)
 
 
 def list_parts(connection: Connection) -> list[Part]:
