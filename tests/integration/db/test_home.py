@@ -224,11 +224,11 @@ def test_on_aws_the_region_and_the_account_are_the_broker(url: str, may_be_same:
         ((("a", "b"),), (("c", "b"),), True),
         ((("a",), "shop"), (("a",), "staging"), False),
         ((("a",), "", "id"), (("b",), "", "id"), True),
-        ((("a",), "", "id"), (("a",), "", "other id"), False),
+        ((("a",), "", "id"), (("a",), "", "other id"), True),
         ((("a",), "", "name", "4.0"), (("a",), "", "other name", "4.1"), True),
         ((("a",), "", "name", "4.0"), (("b",), "", "name", "4.1"), True),
     ],
-    ids=["one address", "other namespace", "same ID", "other ID", "same address and no ID", "upgraded"],
+    ids=["one address", "other namespace", "same ID", "rebuilt at its address", "same address and no ID", "upgraded"],
 )
 def test_which_broker_may_be_the_originals(original: tuple, other: tuple, may_be_same: bool) -> None:
     first, second = (list_names([None, BrokerIdentity("amqp", *fields)]) for fields in (original, other))
